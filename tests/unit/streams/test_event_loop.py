@@ -375,7 +375,8 @@ def test_who_has_nothing_to_do_sleeps() -> None:
 
 def test_how_long_a_phone_may_be_silent(monkeypatch: pytest.MonkeyPatch) -> None:
     """They are looked at every twenty seconds."""
-    began, phones, left, closed = time.monotonic(), {}, {}, {}
+    began = float(int(time.monotonic()))  # sums of whole seconds are exact
+    phones, left, closed = {}, {}, {}
     monkeypatch.setattr(time, "monotonic", lambda: began)
     with harness() as server, ExitStack() as stack:
         for name, (said, _) in SILENT.items():

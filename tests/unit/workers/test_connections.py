@@ -6,6 +6,7 @@ import asyncio
 import os
 import resource
 import socket
+import time
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -319,7 +320,7 @@ def test_what_is_too_long_is_not_waited_for(text):
     asyncio.run(scenario())
 
 
-def test_whom_the_flood_guard_bans_is_hung_up_on(child):
+def test_whom_the_flood_guard_bans_is_hung_up_on(child, monkeypatch):
     """And whoever is let in from then on is so by the settings of the last reload."""
     sources = Sources.create(None, 64, unit=1_000, density=5, seed=7)
     with (
@@ -341,7 +342,9 @@ def test_whom_the_flood_guard_bans_is_hung_up_on(child):
         assert len(server.loop.connections) == 1
         with server.call() as again_there:
             assert again_there.recv(9) == b""
-        server.loop.now += 9.0
+        later = server.loop.now + 9.5
+        monkeypatch.setattr(time, "monotonic", lambda: later)
+        server.turns(1)
         process.keep_out()
         assert server.loop.admission.banned == frozenset(), "its time is over"
         for name, value in (("per_source", 3), ("origins", ("https://phone.test",))):
