@@ -65,11 +65,12 @@ def test_softphones_talk_and_transfer(start):
     alice.command("dial", f"sip:bob@{bob.domain}")
     bob.wait_event("CALL_INCOMING")
     bob.command("accept")
-    alice.wait_event("CALL_ESTABLISHED")
+    for phone in (alice, bob):
+        phone.wait_event("CALL_ESTABLISHED")
     bob.command("transfer", f"sip:carol@{carol.domain}")
     carol.wait_event("CALL_INCOMING")
     carol.command("accept")
-    bob.wait_event("CALL_CLOSED")
+    assert bob.wait_event("CALL_CLOSED")["param"] == "Call transfered", "as a NOTIFY has told him"
     carol.wait_event("CALL_ESTABLISHED")
     assert wait_until(lambda: carol.heard(alice.tone), 20, 0.1)
     assert wait_until(lambda: alice.heard(carol.tone), 20, 0.1)

@@ -293,6 +293,17 @@ async def transfers(request: Request, policy: Policy) -> None:
         await policy(call)
 
 
+async def transfers_for_bob(request: Request, policy: Policy = record_all) -> None:
+    """What others ask for is left to the other side."""
+    is_bob = request.message.from_tag == b"bob"
+    await (transfers(request, policy) if is_bob else policy(request))
+
+
+async def stands_and_transfers_for_bob(request: Request) -> None:
+    """The same in calls in which each side speaks to the server."""
+    await transfers_for_bob(request, stands_between)
+
+
 async def hides_and_transfers(request: Request) -> None:
     """Hidden calls."""
     await transfers(request, hides_all)

@@ -11,7 +11,7 @@ from proxy.dialog.steps cimport description_kept
 from proxy.dialog.tracker cimport Tracker
 from proxy.dialog.validation cimport other_side, remote_target
 from proxy.registrar.lookup cimport Target
-from proxy.routing.dialogs.cseq cimport renumber, unshifted
+from proxy.routing.dialogs.cseq cimport name_refer, renumber, unshifted
 from proxy.routing.fork_branch cimport Branch, BranchUser
 from proxy.routing.header_changes cimport HeaderChanges, contact_given
 from proxy.routing.privacy cimport is_nobody

@@ -40,7 +40,7 @@ from proxy.dialog.steps import description_kept
 from proxy.dialog.tracker import Tracker
 from proxy.dialog.validation import Validity, other_side, remote_target, validate
 from proxy.registrar.lookup import Target
-from proxy.routing.dialogs.cseq import renumber, unshifted
+from proxy.routing.dialogs.cseq import name_refer, renumber, unshifted
 from proxy.routing.dialogs.unheard import with_unheard_callee
 from proxy.routing.fork_branch import Branch, BranchUser
 from proxy.routing.header_changes import contact_given
@@ -164,11 +164,13 @@ class CallTracker:
         """
         if relay.hiding is not None and relay.hiding.stands_between:
             answer_for_both(relay, dialog)
+        method = relay.message.method
+        if method == "NOTIFY" and dialog.leg >= 0:
+            name_refer(relay, dialog)
         if get_u32(dialog.payload, AT_FLAGS) & JOINT and dialog.leg >= 0:
             status: int = self.joints.follow(relay, dialog)
             if status != AS_EVER:
                 return status
-        method = relay.message.method
         if method == "BYE":
             dialog.asked_ms = dialog.store.wall_ms  # its answer decides what becomes of the call
         elif method in OUTLIVING or dialog.is_live or not dialog.store.rules.refuse_late:

@@ -11,6 +11,7 @@ cdef int CSEQ
 
 @cython.locals(message=Message, number="unsigned int", changes=HeaderChanges)
 cpdef renumber(Relay relay, Dialog dialog)
+cpdef name_refer(Relay relay, Dialog dialog)
 cpdef Message answered_as(Message message, unsigned int number)
 @cython.locals(dialog=Dialog, number="unsigned int")
 cpdef Message unshifted(Tracker tracker, Message response)

@@ -1,10 +1,13 @@
 """CSeq numbers of what goes through a dialog into which we have put requests of our own.
 
-What a side sends goes on with a number shifted as proxy/dialog/numbering.py says, RAck of a PRACK
-(RFC 3262 §7.2) included; the answers go back with the number that the side has used.
+What a side sends goes on with a number shifted as proxy/dialog/numbering.py says; the answers go
+back with the number that the side has used. Headers that name a request (proxy/sip/references.py)
+name it as their reader knows it.
 """
 
 from __future__ import annotations
+
+from functools import partial
 
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.numbering import came_as, sent_as
@@ -12,6 +15,7 @@ from proxy.dialog.tracker import Tracker
 from proxy.routing.relay import Relay
 from proxy.sip.header_ids import CSEQ
 from proxy.sip.message import Message, parse
+from proxy.sip.references import NAME_THEIR_OWN, shifted
 
 
 def renumber(relay: Relay, dialog: Dialog) -> None:
@@ -23,12 +27,17 @@ def renumber(relay: Relay, dialog: Dialog) -> None:
     relay.number = message.cseq
     changes = relay.amended()
     changes.edit(message.first_of(CSEQ), b"%d %b" % (number, message.method.encode()))
-    if message.method == "PRACK":
-        for index in message.lines_named(b"RAck"):
-            words = message.value(index).split()
-            if len(words) == 3 and words[1].isdigit():
-                meant = sent_as(dialog.payload, dialog.leg, not dialog.from_caller, int(words[1]))
-                changes.edit(index, b"%b %d %b" % (words[0], meant, words[2]))
+    if message.method in NAME_THEIR_OWN:
+        as_sent = partial(sent_as, dialog.payload, dialog.leg, not dialog.from_caller)
+        for index, value in shifted(message, as_sent).items():
+            changes.edit(index, value)
+
+
+def name_refer(relay: Relay, dialog: Dialog) -> None:
+    """Let a NOTIFY name a REFER by the number with which that came; `dialog` is its sender's."""
+    as_came = partial(came_as, dialog.payload, dialog.leg, dialog.from_caller)
+    for index, value in shifted(relay.message, as_came).items():
+        relay.amended().edit(index, value)
 
 
 def raise_number(relay: Relay, by: int) -> None:

@@ -9,6 +9,8 @@ either side sends first has the number 1 on the other side.
 from __future__ import annotations
 
 import re
+from functools import partial
+from operator import add
 
 import cython
 
@@ -22,6 +24,7 @@ from proxy.routing.signing.seal import opened, remember, sealed
 from proxy.routing.signing.signer import Signer
 from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, REPLACES, TO
 from proxy.sip.message import Message, parse
+from proxy.sip.references import NAME_THEIR_OWN, shifted
 
 if not cython.compiled:
     from proxy.sip.grammar import cut, holds
@@ -158,13 +161,11 @@ def with_tag(value: bytes, tag: bytes) -> bytes:
 
 
 def renumbered(message: Message, by: int) -> Changes:
-    """CSeq, and that in the RAck of a PRACK (RFC 3262 §7.2), so much higher."""
+    """CSeq, and that of an earlier request of its sender which it names, so much higher."""
     method = message.method if message.is_request else message.cseq_method
     changes: Changes = {message.first_of(CSEQ): b"%d %b" % (message.cseq + by, method.encode())}
-    for index in message.lines_named(b"RAck") if method == "PRACK" else ():
-        words = message.value(index).split()
-        if len(words) == 3 and words[1].isdigit():
-            changes[index] = b"%b %d %b" % (words[0], int(words[1]) + by, words[2])
+    if message.is_request and method in NAME_THEIR_OWN:
+        changes |= shifted(message, partial(add, by))
     return changes
 
 

@@ -6,6 +6,7 @@ What follows sees the message that there would be if nothing was hidden (outgoin
 from __future__ import annotations
 
 from functools import partial
+from operator import add
 from typing import TYPE_CHECKING, Any
 
 import cython
@@ -38,6 +39,7 @@ from proxy.routing.signing.signer import Signer
 from proxy.sip.header_ids import REPLACES, ROUTE
 from proxy.sip.headers import split_commas
 from proxy.sip.message import Message, parse
+from proxy.sip.references import shifted
 from proxy.sip.uri import Uri, parse_uri
 
 if not cython.compiled:
@@ -104,6 +106,8 @@ def restored(
     if request.to_tag:
         within = hidden
         changes: Changes = dict.fromkeys(lines_of(request, ROUTE))
+        if request.method == "NOTIFY":  # names a REFER by the number that its sender was shown
+            changes |= shifted(request, partial(add, hidden.shift(side == TO_CALLER)))
         lines = b"Route: " + route_to(hidden, side) + b"\r\n"
     else:
         changes = renamed_calls(signer, request, hidden, side == TO_CALLEE)

@@ -1,0 +1,71 @@
+"""Where the sides know a request by different numbers, headers name it as their reader knows it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from proxy.sip.message import parse
+from proxy.sip.references import shifted
+from tests.scenarios.flow import Flow
+from tests.scenarios.test_hidden_transfers import MOVED, SET_UP, expect
+
+PINGED = ("wait 30", "sweep", "reply carrier 200 OPTIONS", "reply bob 200 OPTIONS")
+TRANSFERRED = (
+    'dialog bob REFER headers="Refer-To: <sip:carol@example.com>"',
+    "wait 0",
+    *(line for command, _ in MOVED for line in (command, "wait 0")),
+)
+CALLS = {  # the policy, what happens first, and who talks to the carrier then
+    "pinged": ("watched", PINGED, "bob"),
+    "between": ("stands_between", (), "bob"),
+    "joined": ("transfers_for_bob", TRANSFERRED, "carol"),
+    "joined between": ("stands_and_transfers_for_bob", TRANSFERRED, "carol"),
+}
+
+
+@pytest.mark.parametrize("before", ["wait 0", "forget"])
+@pytest.mark.parametrize(("policy", "first", "other"), CALLS.values(), ids=CALLS)
+def test_either_side_hears_of_its_refer(tmp_path: Path, policy, first, other, before) -> None:
+    """A phone answers 481 to a NOTIFY with another number, and never learns how it has ended."""
+    flow = Flow(tmp_path)
+    flow.run([f"world policy={policy} dialogs=100", *SET_UP, *first])
+    differences = []
+    for asker, asked in (("carrier", other), (other, "carrier")):
+        expect(flow, (f'dialog {asker} REFER headers="Refer-To: <sip:x@example.com>"', "<- REFER"))
+        expect(flow, (f"reply {asked} 202 REFER", f"{asker} <- 202"))
+        own, shown = flow.phones[asker].received[-1].cseq, flow.phones[asked].last("REFER").cseq
+        differences.append(own - shown)
+        for method, sender, said, reader, read in (
+            ("NOTIFY", asked, shown, asker, own),
+            ("SUBSCRIBE", asker, own, asked, shown),
+        ):
+            flow.run([before, f'dialog {sender} {method} headers="Event: refer;id={said}"'])
+            assert flow.phones[reader].last(method).named(b"Event") == [b"refer;id=%d" % read]
+            expect(flow, (f"reply {reader} 200 {method}", f"{sender} <- 200"))
+    assert any(differences)
+
+
+@pytest.mark.parametrize(
+    ("method", "line", "value"),
+    [
+        ("NOTIFY", "o: REFER ; x=1; ID = 12 ;y", b"REFER ; x=1; ID = 2 ;y"),
+        ("NOTIFY", "Event: refer;id=10", b"refer;id=0"),
+        ("NOTIFY", "Event: refer;id=9", None),
+        ("NOTIFY", "Event: refer", None),
+        ("NOTIFY", "Event: refer;id=12x", None),
+        ("NOTIFY", "Event: refer;sid=12", None),
+        ("NOTIFY", "Event: referral;id=12", None),
+        ("SUBSCRIBE", "Event: dialog;id=12", None),
+        ("PRACK", "RAck: 12  2147483647 INVITE", b"12  2147483637 INVITE"),
+        ("PRACK", "RAck: 12 2147483648 INVITE", None),
+        ("PRACK", f"RAck: 12 {'9' * 30} INVITE", None),
+    ],
+)
+def test_what_is_no_such_number_stays(method: str, line: str, value: bytes | None) -> None:
+    request = parse(
+        f"{method} sip:a@b SIP/2.0\r\nVia: SIP/2.0/UDP a;branch=z9hG4bK1\r\nTo: <sip:a@b>\r\n"
+        f"From: <sip:a@b>;tag=1\r\nCall-ID: 1\r\nCSeq: 20 {method}\r\n{line}\r\n\r\n".encode()
+    )
+    assert [*shifted(request, lambda number: number - 10).values()] == ([value] if value else [])
