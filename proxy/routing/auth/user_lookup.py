@@ -105,10 +105,12 @@ class UserLookup:
     def may_ask_anew(self, answer: CachedAnswer) -> bool:
         """Whether to ask once more though an answer holds: not of one that is as good as new.
 
-        So many times a second: whoever guesses must neither slow the database nor this worker.
+        Where somebody does so already, his answer is waited for. So many times a second: whoever
+        guesses must neither slow the database nor this worker.
         """
         now = self.worker.wall
-        if now < answer.asked + ASK_AGAIN_SECONDS:
+        heard = answer.asked if answer.state == UNKNOWN else answer.fetched  # there was no room
+        if now < heard + ASK_AGAIN_SECONDS:
             return False
         if now != self.anew_at:
             self.anew_at = now
@@ -123,7 +125,7 @@ class UserLookup:
         """
         answer = self.known(question)
         is_old = (
-            anew and answer is not None and self.worker.wall >= answer.asked + ASK_AGAIN_SECONDS
+            anew and answer is not None and self.worker.wall >= answer.fetched + ASK_AGAIN_SECONDS
         )
         if answer is not None and not is_old:
             return answer

@@ -59,6 +59,22 @@ def test_one_question_for_both(workers):
     assert [first.count(f"sipherd:{name}") for name in names] == [1, 2, 0]
 
 
+def test_a_new_password_holds_while_another_worker_asks_for_it(workers):
+    """Two phones of one user get it at the same time."""
+    first, second = workers
+    assert Phone(first, b"alice", b"wonderland").register() == 200
+    first.database.users[b"alice"] = b"new"
+    first.database.silent = True
+    for world in workers:
+        world.wait(3)
+    for world, call in ((first, b"one"), (second, b"two"), (first, b"three")):
+        waiting(world, call, b"new")
+    assert len(first.database.asked) == 2
+    first.database.answer()
+    pass_on(first, second)
+    assert (statuses(first), statuses(second)) == ([200, 200], [200])
+
+
 @pytest.mark.parametrize(("state", "status"), [(FOUND, 503), (ABSENT, 401)])
 def test_an_answer_for_which_there_was_no_room(workers, state, status):
     """A phone must not forget its password for that."""
