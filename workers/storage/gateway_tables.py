@@ -83,10 +83,11 @@ class GatewayTables:
         """Publish what was read last, before a restart perhaps: the database may be away."""
         folder: Path = self._child.config.node.runtime_dir
         found = sorted(filter(None, map(number_of, folder.glob("gateways-*.book"))))
-        for generation in found[-1:]:
-            with suppress(ShmError):
+        for generation in reversed(found):
+            with suppress(ShmError):  # its writer has died, or the power has failed
                 self._books.append(RouteBook(Arena.own(str(book_file(folder, generation)))))
                 self._table.publish(generation)
+                return
 
     def ask(self, _question: StorageQuery) -> None:
         """An operator wants them read anew."""

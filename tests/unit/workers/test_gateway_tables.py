@@ -118,6 +118,16 @@ def test_old_books_are_thrown_away_and_the_last_outlives_a_restart(child, databa
     assert child.tables.gateways.generation == last + 2
 
 
+def test_the_book_before_one_that_was_never_finished_holds(child, database):
+    GatewayTables(child, [database])._load(described_in(child.config))
+    (child.config.node.runtime_dir / "gateways-2.book").write_bytes(bytes(8_192))
+    child.tables.gateways.publish(0)
+    successor = GatewayTables(child, [database])
+    assert child.tables.gateways.generation == 1
+    successor._load(described_in(child.config))
+    assert child.tables.gateways.generation == 2
+
+
 def test_another_database_is_read_where_the_first_cannot_be(child, database, tmp_path, lines):
     """But not where it is none of OpenSIPS': that takes an operator, who is told."""
     other, none = (Database(f"sqlite:///{tmp_path}/{name}", child.log) for name in ("no/a", "b"))
