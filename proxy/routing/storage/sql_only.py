@@ -7,7 +7,7 @@ is good for that request, so it is fetched anew for the next one and forgotten s
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -73,7 +73,7 @@ class SqlOnlyClient:
         self.worker = worker
         self.ask = ask
         self.retry_after = retry_after
-        self.kept: deque[tuple[float, bytes]] = deque()
+        self.kept: OrderedDict[bytes, float] = OrderedDict()  # until when, the earliest first
 
     def register(self, request: ServerRequest) -> None:
         """Let the storage process save; the answer comes without the policy."""
@@ -114,7 +114,8 @@ class SqlOnlyClient:
         if count <= 0:
             payload = None
         else:
-            self.kept.append((self.worker.now + KEPT_SECONDS, key))
+            self.kept[key] = self.worker.now + KEPT_SECONDS
+            self.kept.move_to_end(key)
         try:
             commit_record(table, key, table.snapshot(key)[1], payload)
         except ShmError:
@@ -123,8 +124,8 @@ class SqlOnlyClient:
     def expire(self, now: float) -> None:
         """Forget what has been fetched a while ago."""
         table = self.worker.registrar.table
-        while self.kept and self.kept[0][0] <= now:
-            _, key = self.kept.popleft()
+        while self.kept and next(iter(self.kept.values())) <= now:
+            key, _ = self.kept.popitem(last=False)
             table.commit(key, table.snapshot(key)[1], None, 0, 0)
 
     def refuse(self, request: ServerRequest) -> None:

@@ -101,14 +101,18 @@ def test_nobody_is_looked_up_within_a_call(node):
     assert node.asked == []
 
 
-def test_what_was_looked_up_is_forgotten(node):
-    node.call("sip:bob@example.com")
+def test_what_was_looked_up_is_forgotten_five_seconds_after_the_last_time(node):
+    """The policy of the second caller may wait for something before it looks."""
     binding = Binding(b"sip:bob@192.0.2.2:5060")
     binding.expires = node.worker.wall + 3_600
-    node.answer(StorageResult(Status.ANSWERED, [[encode([binding])]]))
-    for since, is_known in ((4.9, True), (5.0, False)):
+    for user in ("bob", "carol", "dave", "bob"):
+        node.call(f"sip:{user}@example.com")
+        node.answer(StorageResult(Status.ANSWERED, [[encode([binding])]]))
+        node.wait(1)
+    for since, users in ((5.9, "bob carol dave"), (7.1, "bob"), (7.9, "bob"), (8.1, "")):
         node.worker.remote.expire(node.started + since)
-        assert (node.location.snapshot(b"bob@example.com")[0] is not None) == is_known
+        known = sorted(key.partition(b"@")[0].decode() for key, _ in node.location.scan(0, 999)[0])
+        assert known == users.split()
 
 
 @pytest.mark.parametrize("result", [AWAY, LATE])
