@@ -8,6 +8,7 @@ and a database that was away gets what it lacks.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from itertools import groupby
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -150,8 +151,9 @@ class CallRecords:
         if place is None or place == noted:  # lines that are none of ours are passed over as well
             return False
         for table, rows in self._rows(connection, details):
-            if rows:
-                connection.execute(insert(table), rows)
+            # A statement has the columns of its first row, and not every call has every variable.
+            for _, alike in groupby(rows, key=tuple):
+                connection.execute(insert(table), list(alike))
         connection.execute(delete(schema.accounted).where(_notes.id == node))
         connection.execute(insert(schema.accounted).values(id=node, **place._asdict()))
         return True

@@ -689,6 +689,23 @@ def test_each_node_writes_the_records_of_its_calls_once(child, log, lines, tmp_p
     database.close()
 
 
+@pytest.mark.parametrize("accounts", [("17", None, "18"), (None, "17", None)])
+def test_a_column_for_a_variable_that_only_some_calls_have(storage, tmp_path, accounts):
+    detail = {"start": 1, "answer": 2, "end": 3, "duration": 1, "code": 200}
+    detail |= {"call_id": "c", "caller_tag": "a", "callee_tag": "b"}
+    calls = [
+        {"did": str(n), "variables": {"account": a} if a else {}} for n, a in enumerate(accounts)
+    ]
+    file = tmp_path / "calls.jsonl"
+    file.write_bytes(b"".join(orjson.dumps(detail | each) + b"\n" for each in calls))
+    storage.execute("ALTER TABLE acc ADD COLUMN account TEXT NOT NULL DEFAULT 'none'")
+    for setting in (("cdr_file", file), ("cdr_tables", True)):
+        storage.child.config = with_one(storage.child.config, "dialog", *setting)
+    storage.end(), storage.begin(), storage.turn()
+    found = storage.execute("SELECT account FROM acc ORDER BY id")
+    assert found == [(each or "none",) for each in accounts]
+
+
 @pytest.mark.parametrize(
     ("settings", "refused"), [({"policy": "failover"}, [1, 0]), ({"policy": "parallel"}, [0, 0])]
 )
