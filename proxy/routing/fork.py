@@ -507,9 +507,9 @@ class Fork(BranchUser):
             return
         self.final_status = message.status
         if self.rewriter is not None:
-            datagram = self.rewriter.revised(message, chosen.target, challenges, ())
+            datagram = self.rewriter.revised(message, chosen.target, challenges, chosen.edits)
         else:
-            datagram = forwarded_response(message, (), challenges)
+            datagram = forwarded_response(message, chosen.edits, challenges)
         if self.hides:
             datagram = concealed(self.worker, message, datagram)
         self.server.respond(message.status, datagram, now)

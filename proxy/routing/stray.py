@@ -35,6 +35,7 @@ from proxy.routing.next_hop.homes import ways_to
 from proxy.routing.next_hop.locate import Located
 from proxy.routing.next_hop.own_names import take_off_known
 from proxy.routing.policy.request import Request, request_from
+from proxy.routing.privacy import withheld_lines
 from proxy.routing.relay import Relay
 from proxy.routing.signing.flow_token import contact_at, tell_caller
 from proxy.routing.worker_context import WorkerContext
@@ -95,7 +96,7 @@ def pass_back(
         calls.passed_without_state(message, source, listener)
         if message.via.param(b"th"):
             refresh(worker, message)
-    edits = edits_of(worker, message, source, listener)
+    edits = edits_of(worker, message, source, listener) + withheld_lines(worker, message, address)
     datagram = concealed(worker, message, forwarded_response(message, edits, b""))
     worker.layer.send(datagram, address, towards)
     worker.counters.add(STATELESS_RESPONSES, 1)

@@ -17,22 +17,37 @@ WHO = ("P-Asserted-Identity", "P-Preferred-Identity", "Remote-Party-ID")
 CARRIER = "198.51.100.50:5060"
 
 
-@pytest.mark.parametrize("status", [200, 486])
+@pytest.mark.parametrize(("status", "dies"), [(200, False), (486, False), (200, True)])
 @pytest.mark.parametrize("trusted", ["", "address", "gateway"])
-def test_whom_the_operator_trusts_is_told(trusted: str, status: int) -> None:
+def test_whom_the_operator_trusts_is_told(trusted: str, status: int, dies: bool) -> None:
     carriers = {"north": {"uri": f"sip:{CARRIER}"}} if trusted == "gateway" else {}
     kit = PolicyKit(EXAMPLES.parent / "routing.py", gateways={"carriers": {"members": carriers}})
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
-    if trusted == "address":
-        kit.add_address(0, "198.51.100.50", port=5060)
     *_, invite = kit.request("INVITE", "sip:bob@example.com", source=CARRIER, headers=HIDDEN)
     assert invite.header("P-Asserted-Identity") is None
+    if dies:
+        gateways = kit.world.worker.gateways
+        kit.world.start_worker()
+        kit.world.worker.gateways = gateways
+    if trusted == "address":
+        kit.add_address(0, "198.51.100.50", port=5060)
     *_, answer = kit.answer(invite, status, headers={**HIDDEN, "Contact": "<sip:bob@10.0.0.7>"})
     assert (answer.header("P-Asserted-Identity") is not None) == bool(trusted)
     assert (";callee=" in str(answer.header("Record-Route"))) == (status == 200), "he is found"
     *_, invite = kit.request("INVITE", "sip:bob@example.com", source=CARRIER)
     *_, answer = kit.answer(invite, status, headers={**HIDDEN, "Privacy": "none"})
     assert answer.header("P-Asserted-Identity") == "<tel:+4930>", "who does not mind"
+
+
+@pytest.mark.parametrize("handler", ["", "def on_reply(request, reply):\n    pass\n"])
+def test_nor_does_a_challenge_tell_that_is_merged_with_others(tmp_path: Path, handler: str) -> None:
+    kit = with_policy(tmp_path, "request.relay(request.lookup())", handler)
+    for host in (2, 3):
+        kit.register("sip:bob@example.com", f"sip:bob@192.0.2.{host}:5060")
+    for invite in kit.request("INVITE", "sip:bob@example.com", source=CARRIER)[1:]:
+        *_, answer = kit.answer(invite, 401, headers={**HIDDEN, "WWW-Authenticate": "Digest a=b"})
+    assert len(answer.message.named(b"WWW-Authenticate")) == 2
+    assert answer.header("P-Asserted-Identity") is None
 
 
 @pytest.mark.parametrize(("work", "seen"), [("", "1"), ("; 1 / 0", None)])
