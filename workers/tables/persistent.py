@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
-from proxy.errors import ShmError, ShmRefused
+from proxy.errors import ShmError, ShmRefused, TableFull
 from proxy.shm.attach import FileTable
 from proxy.shm.continuity import hand_on, resume
 from proxy.shm.in_parts import in_parts
@@ -68,9 +68,16 @@ def open_sized(
     beside = Path(f"{path}.new")
     beside.unlink(missing_ok=True)
     larger = new_table(opening, kind, capacity, str(beside))
-    for records in in_parts(table.scan, COPY_BATCH):
-        for key, payload in records:
-            larger.commit(key, 0, payload, table.expires_at(key), units(payload))
+    try:
+        for records in in_parts(table.scan, COPY_BATCH):
+            for key, payload in records:
+                larger.commit(key, 0, payload, table.expires_at(key), units(payload))
+    except TableFull:
+        larger.close()
+        beside.unlink()
+        reason, have = "the records are too large", table.count
+        log.warning("capacity kept", reason=reason, file=path, have=have, want=capacity)
+        return table
     hand_on(table, larger)
     log.info("table resized", file=path, records=larger.count, capacity=capacity)
     table.close()

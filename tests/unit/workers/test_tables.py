@@ -99,6 +99,19 @@ def test_a_changed_capacity_takes_the_records_along(config, log, tmp_path):
         kept.close(clean=True)
 
 
+def test_records_that_are_too_large_for_a_smaller_table_keep_theirs(config, log, lines, tmp_path):
+    large = record(b"sip:a@" + b"b" * 900) + bytes(20_000)
+    for capacity in (30_000, 500):
+        location = LocationSettings(capacity=capacity)
+        tables = open_tables(config.model_copy(update={"location": location}), log)
+        for number in range(tables.location.count, 500):
+            tables.location.commit(b"u%d@x" % number, 0, large, 99, 2)
+        assert (tables.location.capacity, tables.location.count) == (30_000, 500)
+        tables.close(clean=True)
+    assert sum("capacity kept" in line and "want=500" in line for line in lines) == 1
+    assert not (tmp_path / "location.table.new").exists()
+
+
 def test_what_a_policy_has_removed_is_not_counted_in_a_larger_table_either(config, log):
     kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     for capacity in (100, 5_000):
