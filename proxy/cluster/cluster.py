@@ -11,6 +11,7 @@ It knows no socket, no clock and no table. The order of its caller's duties is
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 from proxy.cluster.anti_entropy import AntiEntropy
 from proxy.cluster.counts import Counts
@@ -364,6 +365,10 @@ class Cluster:
         """Take this node out of the cluster, or back (clusterer_set_status)."""
         self.enabled = enabled
         self._look_at = self._beat_at = -1
+
+    def set_seed(self, seed: bool) -> None:
+        """Whether this node may begin with what it has: its row may say another thing by now."""
+        self.settings = self.comparison.settings = replace(self.settings, seed=seed)
 
     def set_capability(self, table: int, enabled: bool, now: int) -> None:
         """Neither send nor take a table's changes, or do so again (clusterer_set_cap_status)."""

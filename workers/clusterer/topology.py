@@ -53,7 +53,8 @@ class Topology:
             own = self.node(member.id, me)
             peers = self.peers(member.id)
             urls |= {each.node: each.url for each in peers}
-            cluster = self._cluster(member, own, tuple(each.node for each in peers))
+            cluster = self._cluster(member, tuple(each.node for each in peers))
+            cluster.set_seed(own is not None and own.seed)
             cluster.membership.silence_ms = silence_ms(self.child.config, own) if own else 0
             cluster.set_peers(
                 tuple(each.node for each in peers), {each.node: each.priority for each in peers}
@@ -91,9 +92,7 @@ class Topology:
         contents = config.contents_of(member)
         return [each.counts for each in CONTENTS if each.counts and each.name in contents]
 
-    def _cluster(
-        self, member: MemberSettings, own: ClusterNode | None, peers: tuple[int, ...]
-    ) -> Cluster:
+    def _cluster(self, member: MemberSettings, peers: tuple[int, ...]) -> Cluster:
         if member.id in self.clusters:
             return self.clusters[member.id]
         config = self.child.config
@@ -102,7 +101,6 @@ class Topology:
             cluster_settings(config, member, peers),
             tables=tuple(sorted(store.forms.keys() - LATER)),
             later=tuple(sorted(store.forms.keys() & LATER)),
-            seed=own.seed if own else False,
             mark=secret_mark(self.child.secret, member.id),
             names=CAPABILITIES,
         )

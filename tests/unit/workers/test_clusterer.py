@@ -13,7 +13,7 @@ import pytest
 
 from proxy.cluster.counts import PIPE
 from proxy.cluster.frames import Frame, decode, encode
-from proxy.cluster.messages import CountsTold, FrameKind, Hello
+from proxy.cluster.messages import Beat, CountsTold, FrameKind, Hello
 from proxy.cluster.settings import secret_mark
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.decoded import encode as encode_dialog
@@ -443,6 +443,18 @@ def test_what_is_said_of_a_node_reaches_its_cluster(clusterer, child):
             topology.set_nodes([each._replace(enabled=each.node != node) for each in nodes])
             assert (cluster.enabled, 2 in cluster.links) == found
         topology.set_nodes(nodes)
+
+
+def test_a_row_makes_a_seed_of_a_node_that_runs(clusterer):
+    topology, cluster = clusterer.topology, clusterer.topology.clusters[2]
+    told = []
+    for now, seed in ((0, False), (9_000, False), (10_000, True)):
+        topology.set_nodes([each._replace(seed=seed) for each in topology.nodes])
+        cluster.tick(now, WALL + now)
+        told.append(
+            (cluster.comparison.baseline, Beat.decode(decode(cluster.ready()[0][2]).body).seed)
+        )
+    assert told == [(False, False), (False, False), (True, True)]
 
 
 def test_a_node_that_is_lost_and_comes_back_is_remembered(clusterer, child):
