@@ -136,7 +136,8 @@ class Sharing:
             return True
         if link.following.epoch != self._epoch:  # it was started anew, and knows nothing of us
             return True
-        return link.next_hop > 0 and self._peers[self.leader].leader != self.leader
+        told = self._peers.get(self.leader)  # nothing yet, when it was switched off and on
+        return link.next_hop > 0 and told is not None and told.leader != self.leader
 
     def _has_looked(self, now: int) -> bool:
         """Whether every node was heard, or had the time to be."""

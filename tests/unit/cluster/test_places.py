@@ -218,6 +218,20 @@ def test_the_places_of_a_node_that_was_removed_are_the_others():
     assert sum(cluster.shares()) == PLACES
 
 
+def test_a_leader_that_is_switched_off_and_on_at_once_is_followed_again():
+    cluster = Nodes()
+    cluster.run(SOON)
+    follower = cluster.clusters[2]
+    follower.set_peers((), {})
+    follower.set_peers((1,), {})
+    follower.step(encode(cluster.sent(FrameKind.BEAT, 1)[-1]), cluster.now, cluster.wall(2))
+    cluster.keep = lose(FrameKind.PLACES)
+    cluster.run(100)
+    cluster.keep = everything
+    cluster.run(3 * SOON)
+    assert (follower.sharing.leader, sum(cluster.shares())) == (1, PLACES)
+
+
 def test_who_has_no_gateway_with_a_limit_holds_nobody_up():
     cluster = Nodes()
     cluster.places[2].limits = {}
