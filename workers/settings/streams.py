@@ -169,4 +169,6 @@ class TlsSettings(Section):
         """All certificates; the first is shown to whoever names no server."""
         if self.certificate is None:
             return ()
-        return CertificatePair(certificate=self.certificate, key=self.key), *self.more
+        # Not checked anew: whoever renews a file may have taken it away for a moment.
+        first = CertificatePair.model_construct(certificate=self.certificate, key=self.key)
+        return first, *self.more

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import select
 from itertools import chain
+from pathlib import Path
 
 from proxy.constants import WAYS
 from proxy.errors import SipherdError
@@ -150,9 +151,16 @@ class StreamsProcess:
 
 
 def files_changed(config: Config) -> tuple[int, ...]:
-    """When each file of [tls] was last written; 0 for one that is not there just now."""
+    """When each file of [tls] was last written; 0 for one that cannot be had just now."""
     paths = [path for pair in config.tls.pairs for path in (pair.certificate, pair.key) if path]
-    return tuple(path.stat().st_mtime_ns if path.exists() else 0 for path in paths)
+    return tuple(map(_written_ns, paths))
+
+
+def _written_ns(path: Path) -> int:
+    try:
+        return path.stat().st_mtime_ns
+    except OSError:
+        return 0
 
 
 def bounds_of(config: Config) -> Bounds:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -24,6 +25,17 @@ class Lines(list[str]):
     def take(self, line: bytes) -> bool:
         self.append(line.decode())
         return True
+
+
+@contextmanager
+def without_rights() -> Iterator[None]:
+    """Root is nobody meanwhile."""
+    before = os.geteuid()
+    os.seteuid(before or 65_534)
+    try:
+        yield
+    finally:
+        os.seteuid(before)
 
 
 @pytest.fixture

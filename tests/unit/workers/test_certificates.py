@@ -14,6 +14,7 @@ import pytest
 from proxy.constants import TLS
 from proxy.limits.counters import CERTIFICATE_DAYS_LEFT
 from tests.unit.streams.pki import certificate
+from tests.unit.workers.conftest import without_rights
 from workers.settings.certificates import Certificates
 from workers.settings.streams import TlsSettings
 from workers.streams.process import StreamsProcess, files_changed
@@ -65,6 +66,13 @@ def test_a_renewed_certificate_is_shown_once_its_files_are_whole(
     for write in (lambda: path.write_text("half of it"), lambda: None):
         assert not renewed(write)
     assert sum("certificate not renewed" in line for line in lines) == 1
+    assert not renewed(path.unlink)
+    assert "No such file" in lines[-1]
+    tmp_path.chmod(0)
+    with without_rights():
+        assert not renewed(lambda: None), "nor does a folder that is closed to us end anything"
+    tmp_path.chmod(0o700)
+    assert "Permission denied" in lines[-1]
     assert renewed(lambda: certificate(tmp_path, "sip.example.com", stem="shown", days=9))
     assert "certificate renewed days_left=8" in lines[-1]
     assert counted.get(CERTIFICATE_DAYS_LEFT) == 8
