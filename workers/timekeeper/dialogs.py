@@ -125,7 +125,7 @@ class CdrFile:
         beside = [
             (path.stat().st_mtime_ns, path)
             for path in self.path.parent.glob(f"{self.path.name}?*")
-            if path.is_file()
+            if path.is_file() and os.access(path, os.R_OK, effective_ids=True)  # else not ours
         ]
         recent = [path for _, path in sorted(beside)[-RENAMED:]]
         for path in (*recent, self.path):

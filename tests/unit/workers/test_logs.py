@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 
 from proxy.shm.history import Event, EventKind
 from proxy.shm.inbox import Inbox
+from tests.unit.workers.conftest import without_rights
 from workers import logs
 from workers.control.process import _listen
 from workers.log_levels import LogLevels
@@ -272,6 +273,14 @@ def test_the_next_process_knows_what_was_written_last(tmp_path):
     heir = CdrFile(tmp_path / "cdr.jsonl")
     assert heir.open()
     assert [number for number in range(7) if heir.has(f"1.1.{number}")] == [3, 4, 5, 6]
+
+
+def test_a_copy_that_root_has_left_beside_it_stops_no_record(tmp_path, monkeypatch):
+    (tmp_path / "cdr.jsonl.bak").touch(0)
+    tmp_path.chmod(0o777)
+    monkeypatch.chdir(tmp_path)
+    with without_rights():
+        assert CdrFile(Path("cdr.jsonl")).append([detail(1)])
 
 
 def test_a_torn_line_is_taken_away(tmp_path):
