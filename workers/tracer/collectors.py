@@ -75,8 +75,10 @@ class DatagramCollector(Collector):
                 self.lost += 1
                 if self.trace.ends_at:
                     self.ended = "nobody listens there"
-            except OSError:  # a full buffer, or no way there
+            except OSError as error:  # a full buffer, or no way there
                 self.lost += 1
+                if error.errno != errno.EAGAIN:  # it may not have been connected
+                    self.close()
                 return
 
 

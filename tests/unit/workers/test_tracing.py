@@ -316,6 +316,16 @@ def test_only_who_has_asked_for_a_trace_has_to_listen(ends_at, ended):
     collector.close()
 
 
+def test_a_collector_to_which_there_was_no_way_at_first_gets_what_comes_later():
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as there:
+        there.bind(("127.0.0.1", 0))
+        collector = collector_of(Trace(0, "hep", "udp:127.255.255.255:9"), 0.0)  # is refused here
+        collector.send(b"first")
+        collector.address = there.getsockname()
+        collector.send(b"second"), collector.close()
+        assert (collector.lost, there.recv(9, socket.MSG_DONTWAIT)) == (1, b"second")
+
+
 def test_who_asks_for_a_trace_may_begin_to_listen_within_five_seconds():
     """And ends it by hanging up."""
     port = free_port()
