@@ -178,7 +178,7 @@ class ProcessLoad:
         workers, everybody = [], []
         for row, pid in self._slots.pids().items():
             used = self._used[pid] = self._time_of(pid)
-            if pid not in before:
+            if pid not in before or used < before[pid]:  # new, or gone
                 continue
             share = 100 * (used - before[pid]) / 1e9 / passed
             everybody.append(share)

@@ -417,6 +417,9 @@ def test_shares_of_workers_and_of_all(child):
     used[1_004] = 1_000
     load.tick(80.0)
     assert found()[0] == 0
+    used[1_002] = 0  # it is gone, and its row is not yet
+    load.tick(81.0)
+    assert found() == [0, 0, 1, 0]
 
 
 def test_the_most_that_was_in_use_stays(child):
