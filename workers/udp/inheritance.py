@@ -58,9 +58,8 @@ class Inheritance:
         if worker.calls is not None:
             for row in left:
                 worker.calls.take_over(parse(row.data))
-        self.core.receive_batch(
-            [(row.listener, row.sockaddr, time.monotonic_ns(), row.data) for row in left]
-        )
+        # without a time: they have not been received once more
+        self.core.receive_batch([(row.listener, row.sockaddr, 0, row.data) for row in left])
 
     def _is_left(self, row: Row) -> bool:
         if row.origin == self.child.config.node.id:

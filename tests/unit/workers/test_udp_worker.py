@@ -364,6 +364,8 @@ def test_who_takes_the_place_of_a_dead_worker_answers_what_waited_there(child, t
             row = Row(now + left, 7, process, 0, phone.sockaddr, data)
             assert kept._write(b"%016d" % number, row.binding())
         heir = Inheritance(child, core, kept)
+        core.worker.shedder.observe(9.0, 0.0, core.worker.now)  # what others sent was stale
+        core.worker.shedder.date(9.0, 0.0, time.time_ns())
         heir.take()
         office.worker.loop.flush()
         (answer,) = (parse(office.phone.recv(4_096)),)
