@@ -9,9 +9,11 @@ from __future__ import annotations
 import inspect
 import marshal
 import sys
+import sysconfig
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import TYPE_CHECKING, Final, cast
 
 from proxy.errors import ConfigError
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
 
 # To a handler that nothing runs: its script, the script's names, and the question how many.
 _IDLE_REFERENCES: Final = 3
+OURS: Final = {"proxy", "workers"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +38,7 @@ class Script:
     on_request: Policy
     on_reply: ReplyHandler | None = None
     namespace: dict[str, object] = field(default_factory=dict, repr=False)
+    named: frozenset[str] = field(default=frozenset(), repr=False)  # in it, or in its own modules
 
     @property
     def find_password(self) -> FindPassword | None:
@@ -63,6 +67,8 @@ class Script:
         return self._names("transfer", "park", "on_hang_up")
 
     def _names(self, *methods: str) -> bool:
+        if not self.named.isdisjoint(methods):
+            return True
         names = getattr(self.on_request, "__globals__", {})
         codes = [getattr(each, "__code__", None) for each in (self.on_request, *names.values())]
         return any(not {*methods}.isdisjoint(getattr(code, "co_names", ())) for code in codes)
@@ -125,7 +131,7 @@ def run_script(code: bytes, path: Path) -> Script:
     namespace["__file__"] = str(path)
     sys.modules[module.__name__] = module  # where dataclasses look for what annotations mean
     try:
-        exec(marshal.loads(code), namespace)
+        exec(whole := marshal.loads(code), namespace)
     except Exception as error:
         message = f"{path}: running the routing script failed: {error!r}."
         raise ConfigError([message]) from error
@@ -141,9 +147,65 @@ def run_script(code: bytes, path: Path) -> Script:
         raise ConfigError(
             [f"{path}: on_reply must be a plain `def`: a response cannot wait for anything."]
         )
-    script = Script(handler, on_reply, namespace)
+    script = Script(handler, on_reply, namespace, _named_in(whole, namespace))
     if script.find_password is not None and not inspect.iscoroutinefunction(script.find_password):
         raise ConfigError([f"{path}: find_password is no `async def`."])
     if len(script.works) > SCRIPT_TIMERS:
         raise ConfigError([f"{path}: more than {SCRIPT_TIMERS} functions have @every before them."])
     return script
+
+
+def _named_in(script: CodeType, namespace: dict[str, object]) -> frozenset[str]:
+    """All names and attributes that a script uses, and the functions of its own modules."""
+    codes = [script]
+    for names in modules_of(namespace).values():
+        own = [each for each in names.values() if module_name(each) == names["__name__"]]
+        classes = [each for each in own if isinstance(each, type)]
+        for values in (names, *map(vars, classes)):
+            codes += _codes_of(values.values())
+    return frozenset(name for code in codes for each in codes_in(code) for name in each.co_names)
+
+
+def _codes_of(values: Iterable[object]) -> Iterator[CodeType]:
+    """Of those that are functions, and of the functions that they stand before."""
+    for value in values:
+        if inspect.isfunction(value):
+            yield value.__code__
+        if isinstance(value, staticmethod | classmethod):
+            yield from _codes_of([value.__func__])
+        elif callable(value) and (inner := inspect.getattr_static(value, "__wrapped__", None)):
+            yield from _codes_of([inner])
+
+
+def codes_in(code: CodeType) -> Iterator[CodeType]:
+    """A code, and that of each function and class that is written in it."""
+    yield code
+    for each in code.co_consts:
+        if isinstance(each, CodeType):
+            yield from codes_in(each)
+
+
+def modules_of(names: dict[str, object]) -> dict[Path, dict[str, object]]:
+    """The modules that a script has from its own people, not from Python, packages or us."""
+    folders = [Path(sysconfig.get_path(name)) for name in ("stdlib", "purelib", "platlib")]
+    found: dict[Path, dict[str, object]] = {}
+    seen, left = set(), [names]
+    while left:
+        for value in left.pop().values():
+            name = value.__name__ if isinstance(value, ModuleType) else module_name(value)
+            module = sys.modules.get(name)
+            file = getattr(module, "__file__", None)
+            if name in seen or not file or name.partition(".")[0] in OURS:
+                continue
+            seen.add(name)
+            path = Path(file)
+            if path.suffix == ".py" and not any(path.is_relative_to(each) for each in folders):
+                found[path] = vars(module)
+                left.append(vars(module))
+    return found
+
+
+def module_name(value: object) -> str:
+    """Where a function, a class or an object comes from."""
+    name = getattr(value, "__module__", None)
+    return name if isinstance(name, str) else ""

@@ -9,17 +9,15 @@ from __future__ import annotations
 import ast
 import builtins
 import inspect
-import sys
-import sysconfig
 from collections.abc import Iterator
 from pathlib import Path
-from types import FunctionType, ModuleType
+from types import FunctionType
 from typing import Final, NamedTuple
 
 from proxy.routing.reply import Reply
 from proxy.routing.request import Request
 from proxy.routing.server import Server
-from workers.settings.policy_script import Script, source_of
+from workers.settings.policy_script import Script, modules_of, source_of
 from workers.settings.script_types import Function, Member, members
 
 HANDLERS: Final = {
@@ -29,7 +27,6 @@ HANDLERS: Final = {
 }
 NAMES: Final = {"find_password": "server, name, realm"}  # where the kinds do not tell
 KINDS: Final = {each.__name__: each for each in (Server, Request, Reply)}
-OURS: Final = {"proxy", "workers"}
 
 
 class Text(NamedTuple):
@@ -45,7 +42,8 @@ class ScriptCalls:
 
     def __init__(self, script: Script, path: Path) -> None:
         self.texts = [Text(path, ast.parse(source_of(path)), script.namespace)]
-        self.texts += modules_of(script.namespace)
+        for file, names in modules_of(script.namespace).items():
+            self.texts.append(Text(file, ast.parse(source_of(file)), names))
         self._parents: dict[ast.AST, ast.AST] = {}
         self._homes: dict[ast.AST, Text] = {}
         self._functions: dict[tuple[str, int], Function] = {}
@@ -235,31 +233,6 @@ class ScriptCalls:
             if kind is not None and name not in known:
                 known[name], news = kind, True
         return function if news else None
-
-
-def modules_of(names: dict[str, object]) -> list[Text]:
-    """The modules that a script has from its own people, not from Python, packages or us."""
-    folders = [Path(sysconfig.get_path(name)) for name in ("stdlib", "purelib", "platlib")]
-    found: dict[str, Text] = {}
-    left = [names]
-    while left:
-        for value in left.pop().values():
-            name = value.__name__ if isinstance(value, ModuleType) else module_name(value)
-            module = sys.modules.get(name)
-            file = getattr(module, "__file__", None)
-            if name in found or not file or name.partition(".")[0] in OURS:
-                continue
-            path = Path(file)
-            if path.suffix == ".py" and not any(path.is_relative_to(each) for each in folders):
-                found[name] = Text(path, ast.parse(source_of(path)), vars(module))
-                left.append(vars(module))
-    return list(found.values())
-
-
-def module_name(value: object) -> str:
-    """Where a function, a class or an object comes from."""
-    name = getattr(value, "__module__", None)
-    return name if isinstance(name, str) else ""
 
 
 def is_every(decorator: ast.expr) -> bool:

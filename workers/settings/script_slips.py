@@ -25,7 +25,7 @@ from proxy.routing.questions.sql import Value, encode_change, encode_query
 from proxy.routing.request import Request
 from proxy.routing.server import Server
 from workers.gateways import ROUTING, WHOLE
-from workers.settings.policy_script import Script, compile_script
+from workers.settings.policy_script import Script, codes_in, compile_script
 from workers.settings.script_calls import HANDLERS, NAMES, ScriptCalls
 from workers.settings.script_doubts import doubts_of, is_starred
 from workers.settings.script_types import members
@@ -102,7 +102,7 @@ def _other_arguments(script: Script, path: Path) -> Iterator[Slip]:
 
 
 def _undefined_names(module: CodeType, namespace: dict[str, object], path: Path) -> Iterator[Slip]:
-    codes = list(_codes_in(module))
+    codes = list(codes_in(module))
     steps = {code: list(dis.get_instructions(code)) for code in codes}
     known = {*namespace, *dir(builtins)}
     known |= {
@@ -120,13 +120,6 @@ def _undefined_names(module: CodeType, namespace: dict[str, object], path: Path)
                 perhaps = _perhaps(step.argval, {*known, *code.co_varnames})
                 sentence = f"{step.argval} is not defined{perhaps}."
                 yield Slip(path, line or code.co_firstlineno, sentence)
-
-
-def _codes_in(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for each in code.co_consts:
-        if isinstance(each, CodeType):
-            yield from _codes_in(each)
 
 
 # -- what a request or a reply does not have ------------------------------------------------------

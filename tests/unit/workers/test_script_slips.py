@@ -329,24 +329,31 @@ def test_what_wants_tracked_calls(call, tmp_path):
     assert slips(file, load(settings)) == [f"2: {name}(): [dialog] is not enabled."]
 
 
+@pytest.mark.parametrize("is_imported", [False, True])
 @pytest.mark.parametrize(
-    ("call", "moves", "hides"),
+    "other",
     [
-        ("await request.transfer()", True, False),
-        ("request.park('701')", True, False),
-        ("request.on_hang_up('sip:bob@x')", True, False),
-        ("request.hide()", False, True),
-        ("request.stand_between()", False, True),
-        ("request.relay()", False, False),
+        "def other(request):\n    request.{}()",
+        "def other(request):\n    def inner():\n        request.{}()",
+        "class Rules:\n    def other(self, request):\n        request.{}()",
+        "class Rules:\n    @staticmethod\n    def other(request):\n        request.{}()",
+        "from functools import cache\n@cache\ndef other(request):\n    request.{}()",
     ],
 )
-def test_what_workers_have_to_know_of_a_script(call, moves, hides, tmp_path):
-    """What both sides say is kept only for who may be moved."""
-    file = tmp_path / "policy.py"
-    other = f"async def other(request):\n    {call}\n"
-    file.write_text(f"{other}async def on_request(request):\n    await other(request)\n")
-    script = load_policy(file)
-    assert (script.transfers, script.hides) == (moves, hides)
+def test_what_workers_have_to_know_of_a_script(other, is_imported, tmp_path, monkeypatch):
+    """What both sides say is kept only for who may be moved, wherever the script does that."""
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    known = dict.fromkeys(("transfer", "park", "on_hang_up"), (True, False, False))
+    known |= dict.fromkeys(("hide", "stand_between"), (False, True, False))
+    known |= {"change_from": (False, False, True), "relay": (False, False, False)}
+    for name, wanted in known.items():
+        text = f"from proxy.routing.request import Request\n{other.format(name)}"
+        (tmp_path / "own_rules.py").write_text(text)
+        text = "import own_rules" if is_imported else text
+        script = load_policy(written(tmp_path, f"{text}\nasync def on_request(request): pass\n"))
+        sys.modules.pop("own_rules", None)
+        assert (script.transfers, script.hides, script.renames) == wanted
 
 
 def test_work_by_the_clock(tmp_path):
