@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from typing import Any
+from typing import Any, Final
 
 from proxy.constants import TRANSPORTS
 from proxy.shm.worker_table import WorkerPhase
@@ -22,6 +22,8 @@ from workers.control.health import not_loaded, pages_of
 from workers.control.statistics import Statistics
 from workers.log_levels import FIRST_WORKER_ROW, LEVELS
 from workers.version import VERSION
+
+SERVER_ERROR: Final = 500
 
 
 class Core(CommandGroup):
@@ -170,7 +172,8 @@ class Connected(CommandGroup):
             number = int(flow, 16)
         except ValueError:
             number = 0
-        if streams is None or not streams.flows.is_open(number):
+        if streams is None or not 0 <= number < 1 << 64 or not streams.flows.is_open(number):
             raise CommandError(NOT_FOUND, "no such connection")
-        streams.mailboxes[number >> 56].put(number.to_bytes(8, "little"))
+        if not streams.mailboxes[number >> 56].put(number.to_bytes(8, "little")):
+            raise CommandError(SERVER_ERROR, "The streams process has too much to do")
         return "OK"

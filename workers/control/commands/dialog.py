@@ -277,13 +277,13 @@ class Dialogs(TrackedCalls):
             raise CommandError(INVALID_PARAMS, "Invalid params: index and counter are from 0 on")
         early, active = self._tracker().store.table.gauges()
         shapes: list[dict[str, Any]] = []
-        for number, dialog in enumerate(self._all(ended)):
-            if counter and number >= index + counter:
+        seen = 0
+        for seen, dialog in enumerate(self._all(ended), 1):
+            if counter and seen > index + counter:
                 break
-            if number >= index:
+            if seen > index:
                 shapes.append(shape(dialog.record()))
-        count = early + active if counter else index + len(shapes)
-        return {"count": count, "Dialogs": shapes}
+        return {"count": early + active if counter else seen, "Dialogs": shapes}
 
     def _members(self, profile: str, value: str) -> list[Dialog]:
         """The live calls in a profile; without a value in any of its values."""

@@ -41,6 +41,7 @@ from proxy.versions.hlc import HybridClock
 from workers.child import Child
 from workers.clocks import wall_ms
 from workers.control.commands.command import (
+    INVALID_PARAMS,
     NOT_FOUND,
     CommandError,
     CommandGroup,
@@ -61,6 +62,7 @@ from workers.storage_client import storage_mailbox
 
 FAILED: Final = 500
 RELOAD_S: Final = 30.0
+MOST_CAPACITY: Final = 0xFFFF_FFFE  # the table keeps one more, in 32 bits
 WANTED_STATES: Final = {  # of ds_set_state
     **dict.fromkeys(("a", "active", "1", "p", "probing", "2"), True),
     **dict.fromkeys(("i", "inactive", "0"), False),
@@ -180,6 +182,8 @@ class GatewayCommands(StoredCommands):
         entry = self._balanced(destination_id)
         if res_name not in {each["name"] for each in self._resources(entry)}:
             raise CommandError(NOT_FOUND, "Destination has no such resource")
+        if new_capacity > MOST_CAPACITY:
+            raise CommandError(INVALID_PARAMS, "Invalid params: new_capacity is too large")
         for row in (self._row(entry), self._table.find(counted_as(entry.name, res_name).encode())):
             if row >= 0:
                 self._table.put(row, RESIZED, max(0, new_capacity) + 1)

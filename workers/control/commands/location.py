@@ -216,7 +216,7 @@ def _thousandths(q: str) -> int:
         return -1
     try:
         value = round(float(q) * 1_000)
-    except ValueError:
+    except (ValueError, OverflowError):
         value = -1
     if not 0 <= value <= 1_000:
         raise CommandError(INVALID_PARAMS, "Invalid params: q must be 0 to 1")
