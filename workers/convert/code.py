@@ -55,16 +55,17 @@ _COMPARES: Final = re.compile(r" not in | in | is not None$| is None$|==|!=| [<>
 def both(left: Code, right: Code) -> Code:
     """`left and right`."""
     if FALSE in (left, right):
-        return FALSE if is_quiet(left) else Code(f"{left.text} and False", BOOL, AND)
+        return FALSE if is_quiet(left) else Code(f"{left.within(AND)} and False", BOOL, AND)
     if left == TRUE:
         return right
-    if right == TRUE or left.text == right.text:
+    if right == TRUE or (left.text == right.text and is_quiet(left)):
         return left
-    if _ONE_METHOD.match(right.text) and re.fullmatch(r"request\.method != \"\w+\"", left.text):
+    first, *rest = split(right.within(AND), (" and ",))
+    but = re.fullmatch(r'request\.method != ("\w+")', left.text)
+    if but and _ONE_METHOD.match(first) and but[1] not in first:
         return right  # which says more
-    first, _, rest = right.text.partition(" and ")
-    if right.level == AND and first in left.text.split(" and "):
-        right = Code(rest, BOOL, AND)
+    if rest and is_quiet(left) and first in _terms(left.within(AND), " and "):
+        right = Code("".join(rest).removeprefix(" and "), BOOL, AND)
     if none := _one_of(opposite(left), opposite(right)):
         return opposite(none)
     return Code(f"{left.within(AND)} and {right.within(AND)}", BOOL, AND)
@@ -76,9 +77,37 @@ def either(left: Code, right: Code) -> Code:
         return TRUE
     if left == FALSE:
         return right
-    if right == FALSE or right.text in left.text.split(" or "):
+    if right == FALSE or (is_quiet(left) and right.text in _terms(left.within(OR), " or ")):
         return left
     return _one_of(left, right) or Code(f"{left.within(OR)} or {right.within(OR)}", BOOL, OR)
+
+
+def _terms(text: str, sign: str) -> list[str]:
+    """What `and` or `or` joins."""
+    return [each.removeprefix(sign) for each in split(text, (sign,))]
+
+
+def split(text: str, signs: tuple[str, ...]) -> list[str]:
+    """A text before those signs that stand in no brackets and no quotes."""
+    parts, start, depth, quote, at = [], 0, 0, "", 0
+    while at < len(text):
+        char = text[at]
+        if quote:
+            if char == "\\":
+                at += 1
+            elif char == quote:
+                quote = ""
+        elif char in "\"'":
+            quote = char
+        elif char in "([{":
+            depth += 1
+        elif char in ")]}":
+            depth -= 1
+        elif not depth and at > start and text.startswith(signs, at):
+            parts.append(text[start:at])
+            start = at
+        at += 1
+    return [*parts, text[start:]]
 
 
 def _one_of(left: Code, right: Code) -> Code | None:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from workers.convert.code import Code, both, is_quiet, opposite
+from workers.convert.code import Code, both, is_quiet, opposite, split
 
 COLUMNS: Final = 100
 LONGEST_TEST: Final = 84
@@ -174,29 +174,6 @@ class Writer:
             self.out.append(whole)
         else:
             self.out += wrapped(text, depth)
-
-
-def split(text: str, signs: tuple[str, ...]) -> list[str]:
-    """A text before those signs that stand in no brackets and no quotes."""
-    parts, start, depth, quote, at = [], 0, 0, "", 0
-    while at < len(text):
-        char = text[at]
-        if quote:
-            if char == "\\":
-                at += 1
-            elif char == quote:
-                quote = ""
-        elif char in "\"'":
-            quote = char
-        elif char in "([{":
-            depth += 1
-        elif char in ")]}":
-            depth -= 1
-        elif not depth and at > start and text.startswith(signs, at):
-            parts.append(text[start:at])
-            start = at
-        at += 1
-    return [*parts, text[start:]]
 
 
 def wrapped(text: str, depth: int) -> list[str]:

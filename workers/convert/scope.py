@@ -10,12 +10,14 @@ from keyword import kwlist
 from typing import Any, Final, TypeVar
 
 from workers.convert.code import (
+    AND,
     ANY,
     ATOM,
     BOOL,
     BYTES,
     COMPARED,
     INT,
+    NEGATED,
     TEXT,
     TRUE,
     Code,
@@ -25,6 +27,7 @@ from workers.convert.code import (
     is_quiet,
     opposite,
     quoted,
+    split,
 )
 from workers.convert.grammar import (
     Assign,
@@ -36,7 +39,7 @@ from workers.convert.grammar import (
     parts_of,
     text_of,
 )
-from workers.convert.layout import Fork, Line, Nodes, split
+from workers.convert.layout import Fork, Line, Nodes
 from workers.convert.path import Path, assumed, beginning
 from workers.convert.report import DECIDE, Account, Entry
 from workers.convert.tokens import TEXT as QUOTED
@@ -261,7 +264,7 @@ class Scope:
 
     def effect(self, code: Code) -> None:
         """Have something done for its own sake."""
-        text = code.text.removeprefix("not ")
+        text = code.text if code.level < NEGATED else code.text.removeprefix("not ")
         missing = re.fullmatch(r"missing\((.*)\)", text)
         if missing:
             self.line(f"raise NotImplementedError({missing[1]})")
@@ -273,8 +276,7 @@ class Scope:
                 return
             test = TRUE
             for each in before:
-                part = each.removeprefix(" or ")
-                test = both(test, opposite(Code(part, BOOL, COMPARED if "=" in part else ATOM)))
+                test = both(test, opposite(_alternative(each.removeprefix(" or "))))
             self.nodes.append(Fork(test, [line], []))
 
     def line(self, text: str, note: str = "") -> None:
@@ -430,6 +432,15 @@ class Scope:
         self.line(f"{name} = {value.text}")
         self.line(f"request.values[{quoted(name)}] = {name}")
         return Code(name, value.kind)
+
+
+def _alternative(text: str) -> Code:
+    """One of the things that `or` joins."""
+    if len(split(text, (" and ",))) > 1:
+        return Code(text, BOOL, AND)
+    return Code(
+        text, BOOL, NEGATED if text.startswith("not ") else COMPARED if "=" in text else ATOM
+    )
 
 
 HEADERS: Final = "reply_headers"  # what append_to_reply() has said
