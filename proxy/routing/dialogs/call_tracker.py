@@ -106,7 +106,9 @@ class CallTracker:
 
     def begin(self, relay: Relay, flags: int, lifetime: int, tag: bytes) -> bool:
         """Track what an initial INVITE will set up; False when there is no room."""
-        if relay.dialog is not None:
+        if relay.dialog is not None:  # a profile, an engine or a transfer has needed it before
+            if flags or lifetime or tag:
+                relay.dialog.change(partial(amend, flags=flags, lifetime=lifetime, tag=tag))
             return True
         message, source = relay.message, relay.source
         if message.via_count > 1:
@@ -427,6 +429,14 @@ class CallTracker:
         relay.drop_last = True  # whatever stands there: it is written anew
         relay.loop = -1
         return True
+
+
+def amend(record: DialogRecord, flags: int, lifetime: int, tag: bytes) -> bool:
+    """Add what a policy wants of a call to a record that has begun without it."""
+    before = record.flags, record.lifetime, record.sharing_tag
+    wanted = record.flags | flags, lifetime or record.lifetime, tag or record.sharing_tag
+    record.flags, record.lifetime, record.sharing_tag = wanted
+    return wanted != before
 
 
 def said_in_from(relay: Relay) -> int:

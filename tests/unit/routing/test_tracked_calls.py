@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from proxy.dialog.decoded import DialogRecord, decode
+from proxy.dialog.due import OPTIONS_PING
 from proxy.dialog.rules import DialogRules
 from proxy.routing.client.own_requests import END_HEADERS
 from proxy.routing.policy.request import Request
@@ -52,13 +53,29 @@ def test_what_needs_no_record_gets_none(tmp_path: Path, method: str, tag: str) -
     assert records(world.dialog_table) == []
 
 
-def test_a_policy_says_how_long_a_call_may_last(tmp_path: Path) -> None:
-    kit = with_policy(tmp_path, "request.create_dialog(timeout=60)\nrequest.relay()", profiles=[])
+@pytest.mark.parametrize(
+    "steps",
+    [
+        ["create_dialog('Pp', 60, 'east')", "create_dialog()"],
+        ["join_profile('caller', 'alice')", "create_dialog('Pp', 60, 'east')"],
+        [
+            "create_dialog('P', 90)",
+            "create_dialog(timeout=60)",
+            "create_dialog(tag='east')",
+            "create_dialog('p')",
+        ],
+    ],
+)
+def test_a_policy_says_how_long_a_call_may_last(tmp_path: Path, steps: list[str]) -> None:
+    """And who is pinged, and which node acts; also once the call has a record."""
+    policy = "\n".join(f"request.{step}" for step in (*steps, "relay()"))
+    kit = with_policy(tmp_path, policy, profiles=["caller"])
     invite = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
     assert invite.header("Record-Route"), "or its BYE would not come by us"
     kit.answer(invite, 200)
     (record,) = records(kit.world.dialog_table)
-    assert record.timeout_at == kit.world.worker.wall + 60
+    assert (record.timeout_at, record.sharing_tag) == (kit.world.worker.wall + 60, b"east")
+    assert record.flags & OPTIONS_PING == OPTIONS_PING
 
 
 def test_a_call_may_have_a_record_from_its_second_try_on(tmp_path: Path) -> None:
