@@ -105,6 +105,13 @@ async def hides_watched(request: Request) -> None:
     await hides(request)
 
 
+async def stands_watched(request: Request) -> None:
+    """The same in calls in which each side speaks to the server."""
+    if request.method == "INVITE" and not request.in_dialog:
+        request.create_dialog("Pp")
+    await stands_between(request)
+
+
 async def raising(request: Request) -> None:
     """A mistake in the script."""
     raise KeyError(request.method)

@@ -281,6 +281,14 @@ def test_a_telephone_rings_on_when_another_has_rung_for_long_and_declines(tmp_pa
     assert call.answer(call.two, call.bob, 486) == {486}
 
 
+def test_a_call_that_has_been_refused_gets_no_408_whoever_has_written_last(tmp_path):
+    call = TwoPhones(tmp_path)
+    assert call.answer(call.one, call.desk, 603) == set()
+    key, _ = call.two.table.scan(0, 500)[0][0]
+    assert call.two.world.worker.dialogs.open(key).failed(603)
+    assert told(call.two.world.wait(60)) == set()
+
+
 def test_who_hears_a_refusal_for_all_telephones_tells_the_caller(tmp_path):
     call = TwoPhones(tmp_path)
     call.answer(call.two, call.bob, 180)

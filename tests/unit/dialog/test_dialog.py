@@ -356,7 +356,44 @@ def test_what_a_busy_lock_keeps_from_being_written_is_written_later(hands):
     store.pay_at = 0.0
     blocked(lambda: other.failed(486))
     assert (other.state, hands.count("dialog:failed_dialogs")) == (DialogState.DELETED, 1)
-    assert hands.count("sipherd:lock_timeouts") == 8
+    dialog, store.pay_at = hands.create(3), 0.0
+    stripe = table.hash_of(dialog.key) & table.stripe_mask
+    blocked(lambda: dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 487, at.BYES_OPEN))
+    record = dialog.record()
+    assert (record.end_words, record.end_code, record.flags) == (
+        "MI Termination",
+        487,
+        at.BYES_OPEN,
+    )
+    assert hands.count("sipherd:lock_timeouts") == 10
+
+
+def test_what_is_owed_stops_at_the_first_change_that_has_to_wait_again(hands):
+    store, tried = hands.one.store, []
+
+    def change(name: str) -> None:
+        tried.append(name)
+        if tried == ["a", "b"]:
+            store.owe(partial(change, name))
+
+    for name in "abc":
+        store.owe(partial(change, name))
+    for now, names in ((0.0, "ab"), (0.25, "abcb")):
+        store.pay(now)
+        assert "".join(tried) == names
+
+
+def test_who_sweeps_takes_breath_between_a_few_calls(hands):
+    class Breathing(Sweep):
+        def take_breath(self) -> None:
+            left.append(hands.table.count)
+
+    left: list[int] = []
+    for number in range(100):
+        assert hands.create(number).failed(486)
+    hands.other.store.set_time(WALL_MS + 60_000)
+    assert Breathing(hands.other).sweep() == 100
+    assert (0 < left[0] < 100, left[-1]) == (True, 0)
 
 
 def test_a_full_table_is_no_busy_lock(hands):
@@ -580,7 +617,8 @@ def test_more_callees_than_are_told_apart(hands):
 
 def test_more_answers_than_are_told_apart(hands):
     dialog = hands.create()
-    for number in range(19):
+    dialog.provisional(response(180, b"rings"), b"s:2", b"192.0.2.2:5060")
+    for number in (*range(1, 16), 0, 17, 18):  # who only rings has to give way
         dialog.answered(response(200, b"b%d" % number), b"s:2", b"192.0.2.2:5060")
     assert [leg.tag for leg in dialog.record().callees] == [b"b%d" % n for n in range(16)]
 
@@ -685,6 +723,7 @@ def test_profiles_are_entered_and_left(hands):
     assert profiles.values(b"caller", 0) == [(b"alice", 3)]
     assert len(profiles.members(b"all", b"")) == 5
     hands.members.accept(b"caller\0bob", 2, 1, 4, 9, 0)  # on another node
+    hands.members.accept(b"callers\0bob", 2, 1, 1, 9, 0)
     assert profiles.size(b"caller", None, 0) == 7
     assert profiles.values(b"caller", 0) == [(b"alice", 3), (b"bob", 4)]
     hands.members.accept(b"caller\0bob", 2, 1, 0, 9, 0)
@@ -700,13 +739,13 @@ def test_profiles_are_entered_and_left(hands):
 
 def test_what_is_no_profile(hands):
     dialog = hands.create()
-    for name, value in (
-        (b"unknown", b""),
-        (b"caller", b""),
-        (b"all", b"x"),
-        (b"caller", b"x" * 97),
+    for name, value, why in (
+        (b"unknown", b"", "declares no profile unknown"),
+        (b"caller", b"", "caller needs a value"),
+        (b"all", b"x", "all takes no value"),
+        (b"caller", b"x" * 97, "at most 96 bytes"),
     ):
-        with pytest.raises(ProfileUnknown):
+        with pytest.raises(ProfileUnknown, match=why):
             dialog.join(name, value, 0)
     with pytest.raises(ProfileUnknown):
         hands.one.store.profiles.values(b"unknown", 0)
@@ -772,12 +811,16 @@ def test_members_without_a_dialog_are_swept_out(hands):
     hash32 = hands.table.hash_of(ended.key)
     assert hands.members.join(b"all\0", did_of(ended.payload), hash32, 0, WALL_MS // 1_000)
     assert hands.one.create(invite(3, cseq=2, branch=b"z9hG4bKnew"), b"s:1")  # he tries again
+    over = hands.create(4)
+    assert over.failed(486)
+    place = did_of(over.payload), hands.table.hash_of(over.key)
+    assert hands.members.join(b"all\0", *place, 0, WALL_MS // 1_000)
     sweep = Sweep(hands.other)
     assert sweep.sweep_profiles() == 0, "who has just joined is let be"
     hands.other.store.set_time(WALL_MS + 6_000)
-    assert sweep.sweep_profiles() == 2
+    assert sweep.sweep_profiles() == 3
     assert hands.one.store.profiles.members(b"all", b"") == [did_of(kept.payload)]
-    assert hands.count("sipherd:profile_members_swept") == 2
+    assert hands.count("sipherd:profile_members_swept") == 3
 
 
 def test_a_record_that_makes_no_sense_goes(hands):
@@ -1068,3 +1111,19 @@ def test_an_ended_dialog_waits_for_late_messages_and_for_whoever_has_to_hear():
         assert next_due(record, T0 + 9, at_once) == T0 + due
         seconds = (patience - 1, patience)
         assert [may_be_removed(record, T0 + now, at_once) for now in seconds] == [False, True]
+
+
+def test_a_crowded_table_keeps_calls_that_go_on_and_graves_of_this_second(tmp_path):
+    hands = Hands(tmp_path, replicated=True)
+    sweep, store = Sweep(hands.one), hands.one.store
+    calls = [hands.create(number) for number in range(90)]
+    for each in calls[:10]:
+        assert each.failed(486)
+    assert all(store.clear(each.key) for each in calls[:4])
+    store.set_time(WALL_MS + 1_000)
+    assert sweep.sweep_graves(0) == 0
+    assert sweep.sweep_graves(1 << 62) == 4, "which every node knows"
+    assert store.clear(calls[4].key)
+    store.set_time(WALL_MS + 3_000)
+    assert (sweep.sweep_graves(0), hands.table.count) == (1, 85)
+    assert hands.count("sipherd:dialogs_forgotten") == 1

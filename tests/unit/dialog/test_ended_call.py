@@ -36,6 +36,10 @@ def test_both_ways_keep_the_same(caller, callee, source, call_id, talked_ms):
     event = event_of(record)._replace(node=7)
     assert Event.decode(body) == Event.decode(event.encode())
     assert general.add(event)
+    assert keep_answered(short.ring, record.key, encode(record), 7) == body, "after a death: once"
+    record.created_ms += 1  # another call of that name
+    assert keep_answered(short.ring, record.key, encode(record), 7) != body
+    assert general.add(event_of(record)._replace(node=7))
     for name in event.names:
         assert short.find(name, 9) == general.find(name, 9)
 

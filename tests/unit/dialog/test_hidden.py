@@ -72,3 +72,8 @@ def test_numbers_go_on_from_a_request_of_ours(generated, used):
     )
     hidden = hidden_in(payload, HEAD)
     assert (hidden.shift(to_callee=False), hidden.is_uncounted()) == (used, False)
+
+
+def test_a_user_may_look_like_our_parameters():
+    uri = b"sip:dr.th.did.x.did.1.2.3.th.2@192.0.2.100"
+    assert with_parameters(uri) == b"sip:192.0.2.100;did=1.2.3;th=2"

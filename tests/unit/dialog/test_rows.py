@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from copy import deepcopy
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -262,13 +263,14 @@ def test_a_large_call_goes_without_its_session_descriptions():
         Leg(b"t%d" % n, b"sip:x", b"", b"", state=DialogState.CONFIRMED, sdp=b"s" * 4_096)
         for n in range(bounds.DIALOG_LEGS)
     ]
+    record.callees[0].state = DialogState.EARLY
     row = dialog_row(record)
     assert len(row["vars"]) <= VARS_BYTES
     found = read_row(row)
     expected = deepcopy(record)
     for side in (expected.caller, *expected.callees):
         side.sdp = b""
-    assert found.callees == expected.callees
+    assert found.callees == expected.callees[1:], "and without who only rings"
     for leg in record.callees:
         leg.routes = b"r" * 5_000
     with pytest.raises(CorruptRecord):
@@ -282,6 +284,8 @@ def test_a_row_that_opensips_wrote_anew_counts_as_changed_by_others():
     anew = joined(list(split(row["vars"]))[::-1])
     assert (version_of(row), version_of(row | {"vars": anew})) == (record.version, 0)
     assert basis_of(row | {"vars": anew}) == record.version
+    for dropped in (None, b"_v#1#17|", b"_v#1#%b|" % (b"x" * 16)):
+        assert basis_of(row | {"vars": dropped}) == 0
     assert read_row(row | {"vars": anew}) == record, "nothing is new in it"
     changed = anew.replace(b"account#1#17", b"account#1#18")
     assert read_row(row | {"vars": changed}) == up(variables={b"account": b"18"}, version=0)
@@ -290,8 +294,14 @@ def test_a_row_that_opensips_wrote_anew_counts_as_changed_by_others():
 def test_what_opensips_emptied_is_known():
     """It does so at each change, unless `db_flush_vals_profiles` is set."""
     record = up(variables={b"account": b"17"})
-    row = dialog_row(record) | {"vars": None, "profiles": None, "caller_cseq": "30"}
+    row = dialog_row(record) | {
+        "vars": None,
+        "profiles": None,
+        "caller_cseq": "30",
+        "flags": 1 << 5,
+    }
     found = read_row(row, deepcopy(record))
+    assert found.flags == at.PING_CALLER
     assert (found.variables, found.profiles) == (record.variables, record.profiles)
     assert (found.did, found.version, found.callees[1].cseq) == (record.did, 0, 30)
     assert read_row(row).profiles == []
@@ -319,6 +329,7 @@ def test_what_only_opensips_uses_comes_back():
         "flags": 24856 & ~(1 << 8) | 1 << 20,
         "vars": again["vars"],
     }
+    assert dialog_row(replace(found, profiles=[]))["profiles"] is None
     kinds = {name: (kind, value) for name, kind, value in typed(again["vars"])}
     assert kinds[b"units"] == (b"2", b"42")
     assert kinds[b"Cct"] == (b"1", b"Contact: <sip:x>")

@@ -168,8 +168,10 @@ def test_nothing_is_shifted_until_we_speak(to_caller):
     assert [direction.send() for _ in range(3)] == [direction.sent - 2 + i for i in range(3)]
 
 
-def test_requests_after_ours_go_on_with_higher_numbers():
-    caller = Direction(False, 0)
+@pytest.mark.parametrize("to_caller", [True, False])
+def test_requests_after_ours_go_on_with_higher_numbers(to_caller):
+    caller = Direction(to_caller, 0)
+    assert not to_caller or caller.send()
     assert caller.seen == 1
     assert [caller.generate(), caller.generate()] == [2, 3]
     assert caller.passed(1) == 1  # the ACK of the INVITE

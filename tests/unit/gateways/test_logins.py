@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from proxy.dialog.decoded import decode
+from proxy.dialog.layout import BYES_OPEN
 from proxy.dialog.profiles import GATEWAY
 from proxy.dialog.states import EndReason
 from proxy.gateways.gateway import Gateway, GatewayEntry
@@ -376,15 +378,31 @@ def test_a_bye_of_our_own_is_sent_again_with_the_login(kit: PolicyKit) -> None:
     dialog = tracker.open(key)
     assert dialog is not None
     dialog.change(lambda record: not record.variables.update({END_HEADERS: b"X: 1\r\n"}))
-    OwnRequests(worker, tracker).end(dialog, EndReason.MI_TERMINATION)
+    sources = worker.gateways.sources = GatewaySources()  # it is known by its call
+    sources.add(Gateway(GatewayEntry("other", "sip:192.0.2.50"), 0), (address("192.0.2.50:5060"),))
+    own = OwnRequests(worker, tracker)
+    own.ask(key)
+    assert not kit.answer(kit.world.collect()[0], 407, headers=challenge()), "who asks is alive"
+    own.end(dialog, EndReason.MI_TERMINATION)
     to_north, to_caller = kit.world.collect()
     assert not kit.answer(to_caller, 407, headers=challenge()), "who is no gateway"
     assert to_north.to.host == b"192.0.2.50"
     (again,) = kit.answer(to_north, 407, headers=challenge())
     assert (again.message.cseq, again.header("X")) == (to_north.message.cseq + 1, "1")
     assert said(again)[b"username"] == b"us"
+    assert decode(*tracker.store.table.scan(0, 1000)[0][0]).flags & BYES_OPEN, (
+        "until it is answered"
+    )
     assert not kit.answer(again, 407, headers=challenge("n2"))
-    assert any(line.startswith("gateway refuses our login") for line in kit.log)
+    assert kit.log == ["gateway refuses our login {'gateway': 'north', 'status': 407}"]
+
+
+def test_a_gateway_without_a_login_gets_a_bye_of_our_own_once(kit: PolicyKit) -> None:
+    kit.gateway("north", up=False)
+    answered(kit)
+    joints, ((key, _),) = kit.world.joints, kit.world.dialog_table.scan(0, 1000)[0]
+    joints.end(key, EndReason.MI_TERMINATION)
+    assert not kit.answer(kit.world.collect()[0], 407, headers=challenge())
 
 
 @pytest.mark.parametrize("logins", [0, 1])

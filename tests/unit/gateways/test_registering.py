@@ -51,8 +51,8 @@ class Carrier:
         self.table = self.kit.world.worker.gateways.table
         self.row = self.table.find(b"north")
 
-    def register(self, cseq: int = WANTED.cseq, **more: object) -> Sent:
-        wanted = WANTED._replace(cseq=cseq, entry=WANTED.entry._replace(**more))
+    def register(self, cseq: int = WANTED.cseq, attempt: int = 1, **more: object) -> Sent:
+        wanted = WANTED._replace(cseq=cseq, attempt=attempt, entry=WANTED.entry._replace(**more))
         assert GatewayRegistration.read(wanted.message) == wanted
         self.table.put(self.row, REGISTER_CSEQ, wanted.cseq)
         Registering(self.kit.world.worker, wanted).begin()
@@ -91,7 +91,7 @@ def test_the_domain_of_the_account_is_asked_by_way_of_the_gateway(carrier: Carri
     assert sent.line == "REGISTER sip:provider.example"
     assert sent.to.host == b"192.0.2.50"
     assert (sent.header("To"), sent.header("Expires")) == ("<sip:us@provider.example>", "300")
-    assert (sent.header("From") or "").startswith("<sip:us@provider.example>;tag=")
+    assert sent.header("From") == "<sip:us@provider.example>;tag=reg-1"
     assert sent.header("Contact") == "<sip:us@192.0.2.100:5060>"
 
 
@@ -116,7 +116,22 @@ def test_a_login_is_given_once_and_again_for_an_old_nonce(carrier: Carrier) -> N
     (third,) = carrier.answer(second, 401, **stale)
     assert not carrier.answer(third, 401, **ASKING)
     assert carrier.state == "WRONG_CREDENTIALS"
-    assert "registration at gateway failed" in carrier.kit.log[-1]
+    said = {"gateway": "north", "status": 401, "times": 1}
+    assert carrier.kit.log == [f"registration at gateway failed {said}"]
+
+
+def test_a_failure_is_told_less_and_less_often_and_shortens_no_registration(
+    carrier: Carrier,
+) -> None:
+    carrier.answer(carrier.register(), 200, Contact=ours(60))
+    heard_ms = carrier.table.time(carrier.row, HEARD_AT)
+    carrier.kit.advance(10)
+    for attempt in (3, 10):
+        carrier.answer(carrier.register(8 * attempt, attempt), 300, Min_Expires="660")
+        assert (carrier.state, carrier.seconds) == ("REGISTRAR_ERROR", 50)
+    assert carrier.table.time(carrier.row, HEARD_AT) == heard_ms
+    said = {"gateway": "north", "status": 300, "times": 10}
+    assert carrier.kit.log == [f"registration at gateway failed {said}"]
 
 
 def test_a_registrar_that_wants_it_longer_gets_it_longer(carrier: Carrier) -> None:
@@ -138,10 +153,13 @@ def test_one_that_does_not_want_us(carrier: Carrier, status: int, state: str) ->
     assert carrier.state == state
 
 
-@pytest.mark.parametrize("seconds", [300, 0])
-def test_one_that_wants_nothing_longer_has_refused(carrier: Carrier, seconds: int) -> None:
+@pytest.mark.parametrize(("seconds", "least"), [(300, "300"), (0, "60"), (300, "more"), (300, "")])
+def test_one_that_wants_nothing_longer_has_refused(
+    carrier: Carrier, seconds: int, least: str
+) -> None:
     """Nor does somebody come back who wants to leave."""
-    assert not carrier.answer(carrier.register(register=seconds), 423, Min_Expires="60")
+    lines = {"Min-Expires": least} if least else {}
+    assert not carrier.answer(carrier.register(register=seconds), 423, **lines)
     assert carrier.state == "REGISTRAR_ERROR"
 
 

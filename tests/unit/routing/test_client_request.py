@@ -73,6 +73,15 @@ def test_what_an_answer_means(tmp_path, method, statuses, told, got):
     assert (asking.told, asking.got) == (told, got)
 
 
+def test_an_invite_that_was_given_up_is_told_no_more(tmp_path):
+    asking = Asking(tmp_path, "INVITE")
+    asking.send_to()
+    asking.reply(180)
+    asking.see(asking.world.wait(33))
+    asking.reply(487)
+    assert (asking.told, asking.got) == ([0], ["INVITE", "CANCEL", "ACK"])
+
+
 def test_each_2xx_gets_its_ack(tmp_path):
     asking = Asking(tmp_path, "INVITE")
     asking.send_to()

@@ -97,6 +97,7 @@ def test_of_the_callers_telephones_it_is_the_one_that_calls(kit):
 def take_from_outside(kit: PolicyKit) -> tuple[Sent, Sent]:
     """Carol's own call rings, and then there is the caller's INVITE."""
     own = {"caller": "sip:carol@example.com", "source": CAROL, "password": "secret"}
+    own["headers"] = {"Record-Route": "<sip:192.0.2.3;lr>"}
     ringing = kit.request("INVITE", "sip:*8bob@example.com", **own)[-1]
     (invite,) = kit.advance(0.1)
     return ringing, invite
@@ -106,6 +107,8 @@ def test_a_call_from_outside_comes_to_who_takes_it(kit):
     first = ring(kit, CARRIER, "sip:+4930@carrier.example")
     ringing, invite = take_from_outside(kit)
     assert (ringing.to.hostport, ringing.message.status) == (CAROL.encode(), 180)
+    assert ringing.header("Contact") == "<sip:*8bob@192.0.2.100:5060>"
+    assert ringing.header("Record-Route") == "<sip:192.0.2.3;lr>"
     assert str(invite) == f"{CAROL} INVITE sip:carol@{CAROL}"
     assert invite.message.call_id == first.message.call_id
     own = ringing.message
@@ -120,15 +123,15 @@ def test_a_call_from_outside_comes_to_who_takes_it(kit):
     assert kit.advance(6) == []
 
 
-@pytest.mark.parametrize("end", ["answered", "cancelled"])
+@pytest.mark.parametrize("end", ["answered", "refused", "cancelled"])
 def test_what_has_ended_meanwhile_rings_nowhere_else(kit, end):
     carrier = Telephone("carrier", address(CARRIER))
     invite = carrier.request("INVITE", "sip:bob@example.com")
     first = kit.receive(invite, source=CARRIER)[-1]
     kit.answer(first, 180)
     assert "180" in pick_up(kit, "sip:carol@example.com", password="secret")[-1]
-    if end == "answered":
-        kit.answer(first, 200)
+    if end != "cancelled":
+        kit.answer(first, 200 if end == "answered" else 603)
     else:
         kit.receive(carrier.cancel(), source=CARRIER)
     assert kit.advance(0.1) == []
@@ -136,16 +139,18 @@ def test_what_has_ended_meanwhile_rings_nowhere_else(kit, end):
 
 @pytest.mark.parametrize("is_elsewhere", [True, False])
 def test_the_worker_that_has_the_call_rings_the_telephone(kit, is_elsewhere):
-    ring(kit, CARRIER, "sip:+4930@carrier.example")
+    call_id, told = ring(kit, CARRIER, "sip:+4930@carrier.example").message.call_id, []
     pick_up(kit, "sip:carol@example.com", password="secret")
-    kit.world.worker.hand_over = lambda listener, source, data: is_elsewhere
+    kit.world.worker.hand_over = lambda listener, source, data: told.append(data) or is_elsewhere
     assert len(kit.advance(0.1)) == (0 if is_elsewhere else 1)
+    assert b"\r\nCall-ID: %b\r\n\r\n" % call_id in told[0], "by which that worker is found"
 
 
 @pytest.mark.parametrize(("user", "taken"), [("carol", True), ("dave", False)])
 def test_who_withholds_his_name_is_known_by_his_password(kit, user, taken):
     """Dave is of another domain."""
     kit.users.passwords["dave"] = "secret"
+    kit.register("sip:carol@example.com", f"sip:carol@{CAROL}", path="<sip:192.0.2.70;lr>")
     ring(kit, CARRIER, "sip:+4930@carrier.example")
     aor = f"sip:{user}@" + ("example.com" if taken else "other.example")
     lines = {"Privacy": "id", "Contact": f"<sip:carol@{CAROL}>"}
@@ -156,7 +161,7 @@ def test_who_withholds_his_name_is_known_by_his_password(kit, user, taken):
     lines = (lines if taken else named) | {name: value}
     sent = kit.request("INVITE", uri, caller=nobody, source=CAROL, headers=lines)
     assert sent[-1].message.status == (180 if taken else 403)
-    rung = [f"{CAROL} INVITE sip:carol@{CAROL}"] if taken else []
+    rung = [f"192.0.2.70:5060 INVITE sip:carol@{CAROL}"] if taken else []
     assert [str(each) for each in kit.advance(0.1)] == rung
 
 

@@ -9,7 +9,7 @@ import pytest
 from proxy.gateways import health
 from proxy.routing.client.probing import Prober
 from proxy.routing.gateways import Gateways
-from proxy.shm.gateway_table import DOWN, MISSES
+from proxy.shm.gateway_table import DOWN, HEARD_AT, MISSES
 from workers.testing.fake_worker import Sent
 from workers.testing.policy_kit import PolicyKit
 
@@ -65,6 +65,8 @@ def test_any_answer_is_a_sign_of_life_but_503(tmp_path, status, misses):
     (asked,) = probed.ask()
     probed.kit.answer(asked, status)
     assert probed.state(MISSES) == misses
+    table, now_ms = probed.kit.world.worker.gateways.table, int(probed.kit.world.now * 1_000)
+    assert table.time(table.find(b"north"), HEARD_AT) == (0 if misses else now_ms)
     probed.kit.advance(40)
     assert probed.state(MISSES) == misses, "it counts once"
 
@@ -99,11 +101,12 @@ def test_one_that_answers_calls_and_no_options_is_not_down(tmp_path):
         assert probed.state(DOWN) == is_down
 
 
-def test_a_name_without_an_address_is_told_from_silence(tmp_path):
-    probed = Probed(tmp_path, "gone")
+@pytest.mark.parametrize(("name", "reason"), [("gone", b"no address"), ("north", b"no answer")])
+def test_a_name_without_an_address_is_told_from_who_is_unavailable(tmp_path, name, reason):
+    probed = Probed(tmp_path, name)
     for _ in range(3):
-        assert probed.ask() == []
-    assert probed.kit.log == ["gateway is down {'gateway': 'gone', 'reason': b'no address'}"]
+        assert [probed.kit.answer(each, 503) for each in probed.ask()] == [[]] * (name == "north")
+    assert probed.kit.log == [f"gateway is down { {'gateway': name, 'reason': reason} }"]
 
 
 def test_who_has_been_taken_out_meanwhile_is_not_asked_or_heard(tmp_path):

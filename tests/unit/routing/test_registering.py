@@ -14,7 +14,8 @@ OURS, OTHER = "<sip:us@192.0.2.100:5060>", "<sip:us@192.0.2.9>"
     ("lines", "seconds"),
     [
         ([f"Contact: {OURS};expires=60"], 60),
-        (["Contact: <sip:us@192.0.2.100>;expires=60"], 60),
+        ([f"Contact: {OTHER};expires=3000, <sip:us@192.0.2.100>;expires=60"], 60),
+        ([f"Contact: {OURS};expires=4294967295"], 2**32 - 1),
         ([f"Contact: {OTHER};expires=3000, {OURS};expires=60"], 60),
         (["Contact: <sip:us@192.0.2.100:5070>;expires=3000", f"Contact: {OURS};expires=60"], 60),
         ([f"Contact: {OTHER};expires=70"], 70),  # a single one, in its own way
@@ -31,4 +32,5 @@ def test_what_a_registrar_grants(lines, seconds):
     head = ["SIP/2.0 200 OK", "Via: SIP/2.0/UDP 192.0.2.100;branch=z9hG4bK1", "CSeq: 1 REGISTER"]
     head += ["From: <sip:us@a>;tag=1", "To: <sip:us@a>;tag=2", "Call-ID: 1", *lines]
     response = parse("\r\n".join([*head, "", ""]).encode())
-    assert granted(response, b"sip:us@192.0.2.100:5060", 600) == seconds
+    for ours in (b"sip:us@192.0.2.100:5060", b"sip:us@192.0.2.100"):
+        assert granted(response, ours, 600) == seconds

@@ -46,7 +46,7 @@ def test_a_user_gets_it_on_all_phones(tmp_path):
     assert desk.message.body == b"Hello"
     assert desk.message.call_id == mobile.message.call_id
     assert desk.header("Content-Type") == "text/plain"
-    assert desk.header("Contact") is None
+    assert desk.header("Contact") is desk.header("Route") is None
     assert desk.message.from_addr.uri == b"sip:desk@example.com"
     assert kit.answer(desk, 486) == []
     (answer,) = kit.answer(mobile, 202, "Accepted")
@@ -99,6 +99,8 @@ def test_its_call_id_leads_the_answers_to_this_worker(tmp_path):
         ((408, 486), (0, 486)),
         ((486, 408), (0, 486)),
         ((486, 200), (0, 200)),
+        ((486, 300), (0, 486)),
+        ((300, 200), (0, 200)),
         ((200, 486), (200, 0)),  # nobody has to wait for the other
     ],
 )

@@ -216,3 +216,29 @@ def test_an_operator_who_ends_a_call_that_rings_ends_no_other(tmp_path: Path) ->
     flow.run(["invite alice bob", "reply bob 180", "invite carol dave", "reply dave 180"])
     told = flow.run(["end alice-2", "sweep"])[1:]
     assert [each.partition(" sip")[0] for each in told] == ["bob <- CANCEL"]
+
+
+def test_whether_a_call_is_still_up_is_asked_of_who_has_answered(tmp_path: Path) -> None:
+    """Only if he knows of none, of the caller. Without its ACK it ends, however it is pinged."""
+    flow = Flow(tmp_path)
+    flow.run(["world dialogs=99 policy=watched", "registered alice 192.0.2.1:5060"])
+    flow.run(["registered bob 192.0.2.2:5060", "registered desk 192.0.2.3:5060 user=bob"])
+    flow.run(["invite alice bob", "reply bob 180", "reply desk 180"])
+    ((key, _),) = flow.world.dialog_table.scan(0, 99)[0]
+    for steps, asked in (([], []), (["reply desk 200", "reply bob 487"], ["desk <- OPTIONS"])):
+        flow.run(steps)
+        flow.world.joints.own.ask(key)
+        assert [line.partition(" sip")[0] for line in flow.describe(flow.world.collect())] == asked
+    assert flow.run(["reply desk 408 OPTIONS"]) == []
+    flow.run(["wait 30", "sweep", "wait 30", "sweep"])
+    assert flow.run(["calls"])[0].startswith("alice-2 DELETED (Setup Timeout")
+
+
+def test_a_side_without_a_contact_is_owed_no_bye(tmp_path: Path) -> None:
+    flow = Flow(tmp_path)
+    flow.run(["world dialogs=99 policy=validating", "registered alice 192.0.2.1:5060"])
+    flow.run(["registered bob 192.0.2.2:5060", "invite alice bob"])
+    flow.run([f"reply bob 200 contact=sip:{'b' * 600}@192.0.2.2", "ack alice"])
+    assert flow.run(["dialog alice UPDATE"])[0].startswith("bob <- UPDATE sip:bbb"), "as it came"
+    flow.run(["end alice-2", "sweep", "reply alice 200 BYE", "wait 5", "sweep"])
+    assert records(flow.world.dialog_table) == []

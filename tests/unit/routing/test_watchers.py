@@ -89,8 +89,10 @@ def test_who_watches_too_many_gets_no_more(office):
     assert office.subscribe("101", "102").status == 200, "what he has goes on"
     assert office.subscribe("103", "102").status == 200
     assert office.world.count("sipherd:subscriptions_refused") == 1
-    refused = [each["reason"] for _, event, each in office.world.log.events if "refused" in event]
-    assert str(refused[0]) == "who watches 1000 users gets no more"
+    (said,) = [each for _, event, each in office.world.log.events if "refused" in event]
+    assert str(said.pop("reason")) == "who watches 1000 users gets no more"
+    who = {"watcher": b"sip:101@example.com", "source": b"192.0.2.1"}
+    assert said == {"watched": b"103@example.com", **who}
 
 
 @pytest.mark.parametrize("apart", [True, False])

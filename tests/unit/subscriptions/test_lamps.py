@@ -205,6 +205,9 @@ def test_who_is_silent_or_knows_of_nothing_is_told_no_more(office, status, goes_
     office.turn(1)
     assert (len(watcher.received) > before) == goes_on
     assert office.subscribe("103", "102").status == (200 if goes_on else 481)
+    told = [said for _, event, said in office.world.log.events if event == "watcher is silent"]
+    silent = {"watched": b"102@example.com", "contact": watcher.contact.encode()}
+    assert told.count(silent) == (status == 0)
 
 
 def test_whoever_does_not_answer_at_first_is_left_alone(office):

@@ -1,12 +1,17 @@
 """Callers who are transferred again, and transfers that are begun again."""
 
+from functools import partial
+
 import pytest
 
 from proxy.dialog.call_detail import call_detail
 from proxy.dialog.decoded import decode
-from proxy.dialog.states import EndReason
+from proxy.dialog.joint import plan_in
+from proxy.dialog.states import DialogEvent, EndReason
+from tests.scenarios.policies import transfers, watched, with_registrar
 from tests.unit.routing.joints.test_deaths import carried
 from tests.unit.routing.joints.test_offering import CARRIER, THIRD, Moving, described
+from tests.unit.routing.joints.test_resuming import Telling
 
 
 def test_each_record_names_another_call(tmp_path):
@@ -53,3 +58,37 @@ def test_a_transfer_that_may_be_why_workers_die_is_given_up(tmp_path, lives):
             office.world.joints.own.look(carried(office))
             office.turn()
     assert (b"500" in office.second.last("NOTIFY").body) != lives
+
+
+def joined(folder, policy=None):
+    """The carrier talks to 103; and the call that was made to 103."""
+    office = Moving(folder, policy=policy)
+    key = plan_in(office.world.joints.open(carried(office)).payload).new
+    office.answer(office.third, THIRD)
+    office.answer(office.carrier, CARRIER)
+    office.send(office.second, office.second.reply(200, "BYE"))
+    office.news(office.third), office.news(office.carrier)
+    return office, office.world.joints.open(key)
+
+
+def test_the_next_worker_ends_the_other_one_of_two_calls(tmp_path):
+    office, call = joined(tmp_path)
+    assert call.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    office.world.joints.own.look(call.key)
+    office.turn()
+    assert office.news(office.carrier) == ["BYE"]
+
+
+def test_nothing_crosses_into_another_call_of_the_same_name(tmp_path):
+    office, call = joined(tmp_path)
+    assert call.change(lambda record: not setattr(record, "counter", 99))
+    office.send(office.carrier, office.carrier.in_dialog("INFO"))
+    assert office.news(office.third) == []
+
+
+def test_a_ping_repeats_nothing_that_was_said_before_a_transfer(tmp_path):
+    office, _ = joined(tmp_path, with_registrar(partial(transfers, policy=watched)))
+    office.world.wait(300)
+    Telling(office.world.joints).sweep()
+    office.turn()
+    assert office.news(office.carrier) == office.news(office.third) == ["OPTIONS"]

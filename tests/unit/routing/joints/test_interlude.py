@@ -130,6 +130,8 @@ def test_a_media_server_without_media_plays_nothing(tmp_path):
     office.answer(office.carrier, CARRIER)
     office.answer(office.media)
     assert office.news(office.media) == ["INVITE", "ACK", "BYE"]
+    office.send(office.media, office.media.sent_before("200")), office.turn()
+    assert office.news(office.media) == ["ACK"], "it was lost"
     assert office.carrier.last("ACK").body == on_hold(CARRIER.encode())
 
 

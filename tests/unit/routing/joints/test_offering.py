@@ -290,6 +290,8 @@ def test_a_stream_that_he_refuses_is_as_told_if_nobody_wants_it(chosen, same):
     video = "m=video %d RTP/AVP 34\r\n"
     texts = (described(4000) + video % 0, CARRIER + video % 7000, THIRD + video % chosen)
     assert is_as_told(*(each.encode() for each in texts)) == same
+    more = (each + video % port for each, port in zip(texts, (8002, 8000, 9000), strict=True))
+    assert not is_as_told(*(each.encode() for each in more)), "the next one has moved"
 
 
 def test_the_next_worker_brings_the_answer_to_an_offer(tmp_path):
