@@ -71,6 +71,12 @@ def test_the_freest_is_first_and_equals_take_turns(table: GatewayTable) -> None:
         assert first(table, members, FREE, {"a": 50, "b": 60, "c": 70, "small": calls}) == chosen
 
 
+def test_the_next_is_the_freest_of_those_who_are_left(table: GatewayTable) -> None:
+    members, load = GatewaySet(gateways(table, a=1, b=1, c=1), FREE), {"a": 70, "b": 10, "c": 50}
+    selection = Selection(members, table, lambda: 0.0, lambda gateway: load[gateway.name], NOW)
+    assert [each.name for _ in load if (each := selection.next(NOW))] == ["b", "c", "a"]
+
+
 def test_without_a_capacity_a_weight_says_who_may_have_more(table: GatewayTable) -> None:
     members = [gateway(table, f"w{weight}", weight=weight) for weight in (0, 1, 3)]
     assert first(table, members, FREE, {"w0": 2, "w1": 2, "w3": 3}) == "w3"
@@ -164,7 +170,7 @@ def test_of_many_any_two_are_compared_and_never_one_with_itself(table: GatewayTa
 
 
 def test_of_unequal_weights_a_key_goes_to_each_by_its_own(table: GatewayTable) -> None:
-    members = gateways(table, a=1, b=3, none=0)
+    members = gateways(table, a=1, none=0, b=3)
     shares = Counter(first(table, members, WEIGHT, key=b"%d" % n) for n in range(2_000))
     assert 1_400 < shares["b"] < 1_600
     assert "none" not in shares
@@ -187,7 +193,7 @@ def test_failures_are_counted_by_code_as_long_as_there_is_room(healths: GatewayT
     [
         ("calls", {"calls": 9}, {}),
         ("pstn;fax", {"pstn": 9, "fax": 9}, {}),
-        ("pstn;fax=2;", {"pstn": 9, "fax": 2}, {b"north pstn": 9, b"north fax": 2}),
+        ("pstn; fax =2; ", {"pstn": 9, "fax": 2}, {b"north pstn": 9, b"north fax": 2}),
     ],
 )
 def test_calls_of_each_kind(resource: str, takes: dict[str, int], apart: dict[bytes, int]) -> None:
@@ -195,9 +201,9 @@ def test_calls_of_each_kind(resource: str, takes: dict[str, int], apart: dict[by
     assert (entry.resources, entry.counted_apart) == (takes, apart)
 
 
-@pytest.mark.parametrize("place", ["192.0.2.50", "trunk.example.net:5071;transport=tcp;x=1"])
+@pytest.mark.parametrize("place", ["192.0.2.50", "trunk.example.net:5071;Transport=tcp;x=1"])
 def test_one_with_a_sips_uri_is_reached_by_tls(place: str) -> None:
-    hostport, _, more = place.partition(";transport=tcp")
+    hostport, _, more = place.partition(";Transport=tcp")
     by_tls = f"{hostport}{more};transport=tls".encode()
     for keeps_uri in (False, True):
         gateway = Gateway(GatewayEntry("north", f"sips:{place}"), 0, keeps_uri)

@@ -16,7 +16,7 @@ def test_what_a_command_says_of_a_carrier_holds(is_enabled: bool) -> None:
     book = RouteBook.write(None, {(0, b"49"): b""}, 0, b"")
     rules = [Rule(1, 0, ALWAYS, "", [("gone", 1), ("#gone", 1), ("#c1", 1)])]
     gateways = {"gw1": Gateway(GatewayEntry("gw1", "sip:192.0.2.1"), 0)}
-    carriers = {"c1": Carrier(not is_enabled, False, "", [("gw1", 1)])}
+    carriers = {"c1": Carrier(not is_enabled, False, "", [("gone", 1), ("gw1", 1)])}
     router = Router(book, gateways, carriers, {}, lambda value: rules, lambda name: is_enabled)
     assert bool(router.routes("4930", 0, random.random)) is is_enabled
 

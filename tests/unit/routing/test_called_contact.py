@@ -96,7 +96,7 @@ def test_a_call_or_side_that_there_is_not_leads_nowhere(kit, call_id, tag, uri, 
     assert str(sent) == f"{place} INVITE {uri}"
 
 
-@pytest.mark.parametrize(("registered", "called"), [("", ":5060"), (":5060", "")])
+@pytest.mark.parametrize(("registered", "called"), [("", ":5060"), (":5060", ""), (":7", ":7")])
 def test_a_contact_is_known_with_its_port_or_without(kit, registered, called):
     for at, source in ((":5070", ALICE), (registered, OUTSIDE), (":5080", ALICE)):
         kit.register("sip:dave@example.com", f"sip:dave@192.168.1.9{at}", source=source)

@@ -103,6 +103,9 @@ def test_what_is_no_message_is_refused_or_dropped_and_counted(tmp_path, data, an
     told = [(one.to, one.listener, one.data[: len(answer)]) for one in sent]
     assert told == [(CALLER, 1, answer)] * bool(answer)
     assert {name: n for name in BY_NAME if (n := here.count(name))} == dict.fromkeys(counted, 1)
+    said = [(event, fields["source"], [*fields]) for _, event, fields in here.log.events]
+    malformed = ("malformed message", b"192.0.2.1:40001", ["source", "error"])
+    assert said == [malformed] * ("core:bad_msg_hdr" in counted)
 
 
 def test_a_register_whose_record_is_locked_is_left_to_its_repetition(tmp_path):

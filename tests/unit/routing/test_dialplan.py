@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import string
+
 import pytest
 
 from proxy.limits.bounds import TRANSLATED_BYTES
-from proxy.routing.dialplan import COLUMNS, TOLD, Dialplan
+from proxy.routing.dialplan import COLUMNS, ROWS_AT_ONCE, TOLD, Dialplan
 from workers.testing.policy_kit import PolicyKit
 
 USUAL = {"dpid": "1", "pr": "0", "match_op": "1"}
+ALNUM = string.ascii_letters + string.digits
 
 
 def dialplan(*rules: dict[str, str]) -> Dialplan:
@@ -68,6 +71,7 @@ def test_the_lowest_priority_holds_then_the_first_row():
 
     assert made(("1", "5", "a"), ("0", "2", "b"), ("1", "3", "c")) == b"b"
     assert made(("1", "5", "a"), ("1", "2", "b")) == b"b"
+    assert made(("0", "10", "a"), ("0", "9", "b")) == b"b"
     assert made(("1", "0", "a"), ("0", "0", "b")) == b"a"
     assert made(("0", "0", "a"), ("1", "0", "b"), ("0", "0", "c")) == b"a"
 
@@ -89,6 +93,32 @@ def test_rules_that_cannot_be_used(rule, told):
     assert rules.bad_rows == 1
     assert told in rules.mistakes[0]
     assert rules.translate("2", 1) == (b"2", b"")
+
+
+@pytest.mark.parametrize(
+    ("name", "members"),
+    [
+        *[("digit", string.digits), ("xdigit", string.hexdigits), ("punct", string.punctuation)],
+        *[("lower", string.ascii_lowercase), ("upper", string.ascii_uppercase)],
+        *[("alpha", string.ascii_letters), ("alnum", ALNUM), ("word", ALNUM + "_")],
+        *[("space", string.whitespace), ("blank", " \t")],
+    ],
+)
+def test_classes_are_those_of_posix(name, members):
+    def matched(name: str) -> set[str]:
+        rules = dialplan({"match_exp": f"[[:{name}:]]"})
+        return {each for each in string.printable if rules.translate(each, 1)}
+
+    assert matched(name) == {*members}
+    if name in ("digit", "space", "word"):
+        assert matched(f"^{name}") == {*string.printable} - {*members}
+
+
+def test_many_rules_are_read_in_steps_and_the_old_ones_hold_meanwhile():
+    rules = dialplan({"match_exp": "1"})
+    steps = rules.replacing([[None] * len(COLUMNS)] * (2 * ROWS_AT_ONCE + 1))
+    assert [rules.translate("1", 1) for _ in steps] == [(b"1", b"")] * 2
+    assert rules.translate("1", 1) is None
 
 
 def test_of_many_bad_rows_some_are_told():

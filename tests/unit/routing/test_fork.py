@@ -15,6 +15,7 @@ from proxy.routing.fork_branch import best, still_at
 from proxy.sip.message import parse
 from proxy.sip.patching import response
 from tests.scenarios.flow import Flow
+from tests.unit.gateways.test_logins import by_callee
 from tests.unit.routing.bench import request, with_policy
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
@@ -204,19 +205,22 @@ def kit_of(folder: Path, policy: str, more: str = "") -> PolicyKit:
     [
         ("request.relay(request.lookup())", "", None),
         ("request.relay(request.lookup())", SEEN, "407"),
-        ("request.hide(); request.relay(request.lookup())", "", None),
+        ("request.hide(True); request.relay(request.lookup())", "", None),
         ("request.hide(); request.relay(request.lookup())", SEEN, "407"),
     ],
 )
 def test_two_servers_ask_for_passwords_and_the_caller_hears_of_both(tmp_path, policy, more, seen):
     kit = kit_of(tmp_path, policy, more)
-    _, *invites = kit.request("INVITE", "sip:bob@example.com")
-    for invite, realm in zip(invites, ("one", "two"), strict=True):
-        last = kit.answer(invite, 407, headers={"Proxy-Authenticate": f'Digest realm="{realm}"'})
+    kit.register("sip:bob@example.com", "sip:bob@192.0.2.4:5060")
+    trying, *invites = kit.request("INVITE", "sip:bob@example.com")
+    for invite, status, realm in zip(invites, (407, 403, 407), ("one", "no", "two"), strict=True):
+        last = kit.answer(invite, status, headers={"Proxy-Authenticate": f'Digest realm="{realm}"'})
     (answer,) = [each for each in last if not each.message.is_request]
     asked = sorted(answer.message.named(b"Proxy-Authenticate"))
     assert asked == [b'Digest realm="one"', b'Digest realm="two"']
     assert (answer.header("X-Seen"), answer.message.via_count) == (seen, 1)
+    assert str(answer.header("Via")).startswith("SIP/2.0/UDP 192.0.2.1:5060;branch=z9hG4bK-kit")
+    assert answer.header("Call-ID") == trying.header("Call-ID")
 
 
 def test_an_answer_counts_that_crosses_a_refusal_of_the_policy(tmp_path):
@@ -342,8 +346,9 @@ def test_of_too_many_targets_the_best_are_tried(tmp_path):
         kit.register(f"sip:{number}@example.com", f"sip:{number}@{at}", q=q)
     first = kit.request("INVITE", "sip:all@example.com")[-1]
     assert called([first]) == [desks[14]]
-    others = called(kit.answer(first, 480))
-    assert {*desks} - {*others} == {desks[number] for number in (0, 4, 8, 14)}
+    _, *others = kit.answer(first, 480)
+    assert {*desks} - {*called(others)} == {desks[number] for number in (0, 4, 8, 14)}
+    assert [kit.answer(each, 480) for each in others][-1][-1].line == "480 Answer"
     said = {"to": b"sip:all@example.com", "tried": BRANCHES, "left_out": 3}
     assert kit.log == [f"too many targets {said}"]
 
@@ -369,6 +374,28 @@ def test_the_next_address_of_a_name_has_its_turn_after_the_time_of_its_setting(t
     kit.world.names, kit.world.worker.failover = {b"gw.example.net": (first, second)}, 1.7
     kit.request("INVITE", "sip:1@example.com")
     assert [{one.to for one in kit.advance(time)} for time in (1.6, 0.2)] == [{first}, {second}]
+
+
+def test_an_operator_can_find_out_why_nothing_came_of_a_target(tmp_path):
+    kit = with_policy(tmp_path, "request.relay()")
+    for uri in ("sips:1@192.0.2.2", "sip:1@gone.example.net", "sip:1@192.0.2.2"):
+        last = kit.request("INVITE", uri)[-1]
+    last.data = last.data.replace(b"Via: SIP/2.0/UDP 192.0.2.1:", b"Lost: ")
+    assert kit.answer(last, 200)[-1].line == "502 Bad Gateway"
+    assert [(event, *fields.values()) for _, event, fields in kit.world.log.events] == [
+        ("target unusable", b"sips:1@192.0.2.2", "sips needs TLS, which is not served"),
+        ("host name not resolved", "no such name"),
+        ("response unusable", b"sip:1@192.0.2.2", "Via: the response is for us"),
+    ]
+
+
+def test_no_answer_of_ours_within_a_call_shows_a_hidden_call_id(tmp_path):
+    kit = with_policy(tmp_path, "request.hide(True)\nrequest.relay(timeout=1)")
+    invite = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
+    kit.follow_up(kit.answer(invite, 200)[-1], "ACK")
+    by_callee(kit, invite, "INVITE", 1)
+    told = kit.advance(1.1)[-1]
+    assert (told.line, told.header("Call-ID")) == ("408 Request Timeout", invite.header("Call-ID"))
 
 
 def test_who_has_rung_for_too_long_says_so_himself(tmp_path):

@@ -131,14 +131,18 @@ def test_who_sends_a_call_on_is_a_colleague_of_his_own_domain_alone(tmp_path):
 def test_the_policy_hears_why_a_place_is_not_called(tmp_path):
     (tmp_path / "routing.py").write_text(
         "async def on_request(request):\n    if not request.is_for_us:\n"
-        "        request.reply(403)\n        return\n"
-        "    outcome = await request.follow(await request.relay(request.lookup()))\n"
-        "    request.reply(299, str(outcome.status))\n"
+        "        return request.uri.user.isdigit() and request.reply(int(request.uri.user))\n"
+        "    for _ in range(3):\n"
+        "        outcome = await request.follow(await request.relay(request.lookup()))\n"
+        "        request.values.setdefault('heard', []).append(outcome.status)\n"
+        "    request.reply(299, str(request.values['heard']))\n"
     )
     kit = PolicyKit(tmp_path / "routing.py")
     kit.register("sip:bob@example.com", f"sip:bob@{PHONES['bob']}")
-    invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
-    assert send_on(kit, invite, "<sip:eve@example.net>")[-1].line == "299 403"
+    last = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
+    for user in ("403", "300", "unanswered"):
+        last = send_on(kit, last, f"<sip:{user}@example.net>")[-1]
+    assert last.line == "299 [403, 300, 480]"
 
 
 def test_never_in_circles(kit):
@@ -169,10 +173,19 @@ def test_no_caller_hears_of_it(kit, status):
     assert str(sent[-1]) == f"{CARRIER} 480 Temporarily Unavailable"
 
 
-@pytest.mark.parametrize(("less", "more"), [(";q=0.2", ";q=0.7"), (";q=0.9", "")])
+def test_what_another_phone_has_said_still_counts(kit):
+    for host in (4, 5):
+        kit.register("sip:dave@example.com", f"sip:dave@192.0.2.{host}:5060")
+    _, refuses, forwards = kit.request("INVITE", "sip:dave@example.com", **OUTSIDE)
+    kit.answer(refuses, 400)
+    assert send_on(kit, forwards, "<sip:eve@example.net>")[-1].line == "400 Answer"
+
+
+@pytest.mark.parametrize(("less", "more"), [(";q=0", ";q=0.1"), (";q=0.999", "")])
 def test_the_most_wanted_place(kit, less, more):
     invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
-    contacts = [f"<sip:4917155@example.com>{less}", f"<sip:carol@example.com>{more}"]
+    contacts = [f"<sip:4917155@example.com>{less}", f"<sip:carol@example.com?a=b>{more}"]
+    contacts.insert(0, "<sip:no@such@place>")
     last = send_on(kit, invite, *contacts, Diversion="<sip:bob@example.com>;reason=No-Answer")[-1]
     assert str(last) == f"{PHONES['carol']} INVITE sip:carol@{PHONES['carol']}"
     assert last.message.named(b"Diversion") == [b"<sip:bob@example.com>;reason=no-answer;counter=1"]

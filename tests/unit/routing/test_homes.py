@@ -11,7 +11,7 @@ import pytest
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.commit import commit_record
 from proxy.registrar.lookup import Target, lookup
-from proxy.registrar.push import PushRules
+from proxy.registrar.push import PushRules, Sleeper
 from proxy.routing.kept_requests import KeptRequests
 from proxy.routing.next_hop.homes import Homes, is_private, still_there
 from proxy.routing.signing.signer import Signer
@@ -65,6 +65,8 @@ def test_the_phones_of_a_home_are_called_by_one_way_that_is_as_wanted_as_the_bes
     assert (away.uri, away.q, away.silence) == (CALLED, 900, 2.0)
     assert away.path.startswith(b"<sip:%b;lr;home=" % MUNICH)
     assert near.uri == b"sip:bob@10.0.0.0"
+    near.sleeper = Sleeper._make([b""] * len(Sleeper._fields))
+    assert here.towards(invite(), CALLED, near) is None, "who wakes up here is called from here"
     asked.from_home = True
     assert here.reach(asked, CALLED, found) == [near], "it never goes back"
 
@@ -147,7 +149,7 @@ def test_a_message_of_our_own_goes_by_the_other_home_as_well(tmp_path):
     (message,) = berlin.deliver(alice.request("OPTIONS", "sip:example.com"), alice.at)
     assert str(message) == "198.51.100.1:5060 MESSAGE sip:bob@example.com"
     (there,) = munich.deliver(message.data, address(BERLIN.decode()))
-    assert (there.to, there.message.body) == (bob.at, b"Hello")
+    assert (there.to, there.message.body, there.header("Record-Route")) == (bob.at, b"Hello", None)
 
 
 def test_a_home_that_is_silent_costs_two_seconds(tmp_path):

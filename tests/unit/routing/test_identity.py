@@ -64,6 +64,14 @@ def test_what_was_ours_is_so_no_longer_once_the_domains_have_changed():
     assert one.known(uri.raw) is None
 
 
+def test_strangers_cannot_have_much_remembered():
+    one, uris = identity(), [b"sip:example.com;n=%d" % number for number in range(65)]
+    uris.append(b"sip:example.com;" + b"x" * 128)
+    for uri in uris:
+        one.remember(parse_uri(uri))
+    assert [uri for uri in uris if one.known(uri)] == [uris[64]]
+
+
 @pytest.mark.parametrize(
     ("to", "preferred", "listener"),
     [
@@ -136,7 +144,7 @@ def test_streams_are_advertised_as_well():
 def test_names_by_which_gateways_know_us():
     here = address("10.0.0.5:5060")
     streams = address_by(here, TCP), address_by(address("10.0.0.5:5061"), TLS)
-    ours = Identity([here], (b"example.com",), streams)
+    ours = Identity([here], (b"example.com",), (*streams, address_by(address("10.0.0.6:1"), TLS)))
     ours.add_names([b"SBC.example.net:5071", b"plain.example.net"])
     for uri, side in (
         (b"sip:sbc.example.net:5071;transport=tls;lr", STREAM_LISTENERS + 1),

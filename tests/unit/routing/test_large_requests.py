@@ -8,7 +8,7 @@ import pytest
 
 from proxy.constants import TCP, UDP
 from proxy.registrar.lookup import target_for
-from proxy.routing.next_hop.large_requests import LargeRequests
+from proxy.routing.next_hop.large_requests import HOPS, LargeRequests
 from proxy.sip.address import address_by
 from proxy.sip.patching import response
 from tests.scenarios.telephone import Telephone
@@ -97,3 +97,11 @@ def test_who_does_not_take_tcp_gets_it_by_udp_and_is_remembered(node):
     for passed, where in ((0.0, CARRIER), (599.0, CARRIER), (2.0, by_stream)):
         node.wait(passed)
         assert node.ask("sip:49301@192.0.2.50")[0].to == where
+
+
+def test_only_so_many_are_remembered():
+    large, target = LargeRequests(1_300), target_for(b"sip:49301@192.0.2.50")
+    hops = [address(f"192.0.2.50:{port + 1}") for port in range(HOPS + 1)]
+    for hop in hops:
+        large.give_up_on(hop, 0.0)
+    assert [large.way(request(), target, hops[at], 1.0) is None for at in (0, -1)] == [False, True]

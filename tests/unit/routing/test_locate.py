@@ -87,6 +87,7 @@ def test_a_uri_without_a_transport_gets_the_usual_one():
         (b"sip:h;transport=udp", b"udp"),
         (b"sips:h", b"tls"),
         (b"sips:h;transport=ws", b"wss"),
+        (b"sips:h;transport=wss", b"wss"),
     ):
         assert next_hop(spoken_as(parse_uri(uri), b"tcp"), served).transport == transport
 
@@ -265,18 +266,19 @@ def test_huge_answers_are_cut():
 
 def test_weights_are_shares():
     records = [Srv(0, 60, 1, b"a"), Srv(0, 30, 1, b"b"), Srv(0, 10, 1, b"c"), Srv(0, 0, 1, b"z")]
-    draws = 10_000
-    firsts = Counter(
-        srv_order(records, lambda mark=number / draws: mark)[0].target for number in range(draws)
-    )
-    assert 5_800 < firsts[b"a"] < 6_100
-    assert 2_800 < firsts[b"b"] < 3_100
-    assert 900 < firsts[b"c"] < 1_100
-    assert 0 < firsts[b"z"] < 150
+    marks = [(number + 0.5) / 101 for number in range(101)]  # RFC 2782: 0 to their sum, inclusive
+    firsts = Counter(srv_order(records, lambda mark=mark: mark)[0].target for mark in marks)
+    assert firsts == {b"a": 60, b"b": 30, b"c": 10, b"z": 1}
 
 
 RECORDS = st.lists(
-    st.builds(Srv, st.integers(0, 3), st.integers(0, 65535), st.just(1), st.binary(max_size=3)),
+    st.builds(
+        Srv,
+        st.sampled_from([0, 1, 10, 20, 65535]),
+        st.integers(0, 65535),
+        st.just(1),
+        st.binary(max_size=3),
+    ),
     max_size=8,
 )
 
@@ -352,3 +354,4 @@ def test_a_listed_host_is_reached_by_the_transport_that_was_asked_for():
     (found,) = listed_at(NextHop(b"trunk.test", 0, b"tls"), [b"192.0.2.7", b"no address"])
     assert found.reach == b"192.0.2.7:5061;transport=tls"
     assert found.name == b"trunk.test"
+    assert listed_at(NextHop(b"trunk.test", 7, b""), [b"192.0.2.7"])[0].reach == b"192.0.2.7:7"

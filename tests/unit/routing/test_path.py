@@ -58,11 +58,13 @@ def call(kit: PolicyKit, route: str, source: str = REGISTRAR) -> list[Sent]:
 
 
 def test_a_call_comes_back_to_where_the_phone_is_reached(kit: PolicyKit) -> None:
-    sent = register(kit, Contact="<sip:alice@10.0.0.7:5060>, <sip:alice@10.0.0.8>")
+    sent = register(
+        kit, Contact="<sip:alice@10.0.0.7:5060>, <sip:alice@10.0.0.8>, <sip:a@10.0.0.8>"
+    )
     assert sent.header("Supported") == "path"
     path = sent.header("Path")
     assert path is not None
-    assert path.count("<") == 1
+    assert (path.count("<"), path.count(";phone=")) == (1, 2), "each place once"
     (invite,) = call(kit, path)
     assert str(invite) == "203.0.113.9:40001 INVITE sip:alice@10.0.0.7:5060"
     assert [invite.header(name) for name in ("Route", "P-Asserted-Identity")] == [None, None]
@@ -148,6 +150,7 @@ def test_a_connection_that_has_closed(kit: PolicyKit) -> None:
     assert call(kit, path)[-1].line == "430 Flow Failed"
     phone.flows.close(1)
     assert phone.flows.flows() == []
+    kit.world.unreachable.clear()
     assert call(kit, path)[-1].line == "430 Flow Failed"
 
 

@@ -130,7 +130,7 @@ def test_added_headers_are_bounded(kit: Make) -> None:
 @pytest.mark.parametrize(
     ("change", "uri"),
     [
-        ("user=b'carol'", "sip:carol@Example.com;user=phone"),
+        ("user=b'Carol'", "sip:Carol@Example.com;user=phone"),
         ("user=b''", "sip:Example.com;user=phone"),
         ("host=b'192.0.2.9'", "sip:bob:secret@192.0.2.9;user=phone"),
         ("host=b'[2001:db8::1]', port=5070", "sip:bob:secret@[2001:db8::1]:5070;user=phone"),
@@ -257,10 +257,12 @@ def test_a_stranger_names_nobody_but_himself(kit: Make, name: str) -> None:
     ],
 )
 def test_no_stranger_listens_to_a_room(kit: Make, line: str, left: str | None) -> None:
-    office = kit("assert request.remove_auto_answer() == 1\n" + TO_BOB)
-    sent = one(office.receive(INVITE.replace("X-Odd:", f"{line}\n    X-Odd:", 1)), "INVITE")
-    found = sent.header(line.partition(":")[0])
-    assert (found and found.partition(";")[2]) == left
+    office = kit("assert request.remove_auto_answer() == 2\n" + TO_BOB)
+    lines = f"{line}\n    {line}\n    Alert-Info: <tone>,<bell>\n    X-Odd:"
+    sent = one(office.receive(INVITE.replace("X-Odd:", lines, 1)), "INVITE").message
+    found = [each for each in sent.named(line.partition(":")[0]) if b"<tone>" not in each]
+    assert [each.decode().partition(";")[2] for each in found] == ([left] * 2 if left else [])
+    assert sent.named(b"Alert-Info") == [b"<tone>,<bell>"]
 
 
 def test_what_rings_too_long_is_cancelled(kit: Make) -> None:
@@ -420,13 +422,13 @@ def test_a_policy_that_never_comes_to_an_end_is_ended(kit: Make, work: str) -> N
 
 WITH_BODY = """
 INVITE sip:bob@example.com SIP/2.0
+c: application/sdp
 Via: SIP/2.0/UDP 192.0.2.1:5060;branch=z9hG4bKbody
 Max-Forwards: 70
 From: <sip:alice@example.com>;tag=1
 To: <sip:bob@example.com>
 Call-ID: body
 CSeq: 1 INVITE
-c: application/sdp
 l: 4
 
 G729
@@ -475,7 +477,9 @@ def test_a_body_where_there_was_none_says_what_it_is(kit: Make) -> None:
     sent = one(office.receive(INVITE), "INVITE")
     assert (sent.message.body, sent.header("Content-Type")) == (b"hello", "text/plain")
     given = kit("request.add_header('Content-Type', 'a/b')\nrequest.replace_body('x')\n" + TO_BOB)
-    assert one(given.receive(INVITE), "INVITE").message.named(b"Content-Type") == [b"a/b"]
+    assert relayed(given).endswith(b"Length: 1\r\nContent-Type: a/b\r\n\r\nx")
+    for none in ("''", "'', 'a/b'"):
+        assert b"Content-Type" not in relayed(kit(f"request.replace_body({none})\n{TO_BOB}"))
     refused = kit(
         "for given in (('x',), ('x', 'a\\r\\nb'), ('x' * 65400, 'a/b')):\n"
         "    try:\n        request.replace_body(*given)\n        raise SystemError\n"
@@ -534,10 +538,11 @@ def test_a_reliable_provisional_response_is_not_kept_back(kit: Make) -> None:
     assert one(office.answer(invite, 183, headers={"Require": "100Rel", "RSeq": "1"}), "183")
 
 
-def test_a_failure_is_seen_when_it_goes_up_and_cannot_be_dropped(kit: Make) -> None:
+@pytest.mark.parametrize("status", [200, 486])
+def test_the_end_is_seen_when_it_goes_up_and_cannot_be_dropped(kit: Make, status: int) -> None:
     office = kit(RECORDED, replying("reply.add_header(b'X-Seen', b'1')\nreply.drop()"))
     invite = one(office.receive(INVITE), "INVITE")
-    up = one(office.answer(invite, 486), "486")
+    up = one(office.answer(invite, status), str(status))
     assert up.header("X-Seen") is None, "a handler that fails changes nothing"
     assert office.count("sipherd:policy_errors") == 1
 
@@ -744,21 +749,22 @@ def test_silence_leaves_who_rings_alone_and_goes_on_to_the_next_group(kit: Make)
 
 NAMING = """
     request.change_uri(user=as_given('carol'), host=as_given('example.com'))
-    request.change_from(display=as_given('Sales'), uri=as_given('sip:+4930@example.com'))
-    request.change_to(as_given('Carol'))
-    request.add_header(as_given('X-New'), as_given('one'))
-    request.replace_header(as_given('X-Other'), as_given('two'))
+    request.change_from(display=as_given('Sales'), uri=as_given('sip:Desk@example.com'))
+    request.change_to(as_given('Carol'), user=as_given('Carol'))
+    request.add_header(as_given('X-New'), as_given('One'))
+    request.replace_header(as_given('X-Other'), as_given('Two'))
     assert request.remove_header(as_given('x-odd')) == 2
     assert request.message.named(as_given('X-Odd')) == [b'spaced', b'again']
     assert request.uri.param(as_given('user')) == b'phone'
     assert request.message.from_addr.param(as_given('x')) == b'y'
     assert request.pipe(as_given('calls'), 3)
-    assert request.join_profile(as_given('caller'), as_given('alice'), limit=1)
-    assert request.profile_size(as_given('caller'), as_given('alice')) == 1
-    assert request.profile_size(as_given('caller'), as_given('bob')) == 0
-    assert request.dialog.set_variable(as_given('account'), as_given('17'))
-    assert request.dialog.variable(as_given('account')) == b'17'
-    assert request.leave_profile(as_given('caller'), as_given('alice'))
+    assert request.join_profile(as_given('caller'), as_given('Alice'), limit=1)
+    assert request.profile_size(as_given('caller'), as_given('Alice')) == 1
+    assert request.profile_size(as_given('caller'), as_given('alice')) == 0
+    assert request.dialog.set_variable(as_given('Account'), as_given('17 B'))
+    assert request.dialog.variable(as_given('Account')) == b'17 B'
+    assert request.leave_profile(as_given('caller'), as_given('Alice'))
+    assert request.profile_size(as_given('caller')) == 0
     assert request.check_source_address(0, as_given('x')) is None
     assert request.routes(as_given('0301')) and not request.routes(as_given('7'))
     assert not request.routes(as_given('0301'), group=9)
@@ -775,9 +781,9 @@ def test_names_and_values_are_text_or_bytes(as_given: type, tmp_path: Path) -> N
     office = PolicyKit(script, profiles=["caller"], gateways=gateways, routes={"030": ["north"]})
     office.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     sent = one(office.receive(INVITE), "INVITE").data
-    assert b"\r\nX-New: one\r\n" in sent
-    assert b"\r\nX-Other: two\r\n" in sent
-    assert b'\r\nf: "Sales" <sip:+4930@example.com>;tag=a1;x=y\r\n' in sent
+    assert b"\r\nX-New: One\r\nX-Other: Two\r\n" in sent
+    assert b'\r\nf: "Sales" <sip:Desk@example.com>;tag=a1;x=y\r\n' in sent
+    assert b'\r\nTo: "Carol" <sip:Carol@example.com>;p=q\r\n' in sent
     assert office.log == []
 
 
@@ -800,7 +806,7 @@ def test_answers_are_text_or_bytes(kit: Make, text: str) -> None:
 
 SEEN = """
 names = "is_for_us is_emergency is_from_us is_from_colleague is_anonymous has_identity has_route"
-names += " is_registered came_by_our_route behind_nat must_authenticate"
+names += " is_registered is_unsupported came_by_our_route behind_nat must_authenticate"
 request.reply(299, " ".join(each for each in names.split() if getattr(request, each)))
 """
 ALICE, EVE, NOBODY = "alice@example.com", "eve@example.net", "anonymous@anonymous.invalid"
@@ -913,11 +919,9 @@ def test_an_answer_of_the_database_says_how_many_rows_have_changed(kit: Make) ->
     assert office.count("sipherd:sql_query_failures") == 1
 
 
-@pytest.mark.parametrize(
-    ("names", "shown"), [(b"a.example,b.example", "a.example b.example"), (b"", "")]
-)
-def test_who_has_shown_a_certificate(kit: Make, names: bytes, shown: str) -> None:
-    office = kit("request.reply(299, f'{request.transport}: ' + ' '.join(request.peer_names))\n")
+@pytest.mark.parametrize(("names", "shown"), [(b"a.test,b.test", ("a.test", "b.test")), (b"", ())])
+def test_who_has_shown_a_certificate(kit: Make, names: bytes, shown: tuple[str, ...]) -> None:
+    office = kit("request.reply(299, f'{request.transport}: {request.peer_names}')\n")
     source = address_by(address("192.0.2.1:5061"), TLS, 7, names)
     (answer,) = office.world.deliver(as_datagram(INVITE), source)
     assert answer.line == f"299 tls: {shown}"

@@ -80,6 +80,7 @@ UNAWAITED = {
     "sleep": "request.sleep(1)\n    request.save()",
     "http_get": "if request.http_get('http://x/'):\n        request.save()",
     "http_get, kept": "answer = request.http_get('http://x/')\n    answer is not None",
+    "http_get, beside another": "await is_allowed(request)\n    request.http_get('http://x/')",
     "sql_query": "if request.sql_query('SELECT 1').ok:\n        request.save()",
     "sql_query, lost": "request.sql_query('SELECT 1')\n    request.save()",
     "authorize, before an answer": "user = request.authorize()\n    request.reply(200)",
