@@ -154,3 +154,27 @@ def test_a_media_server_does_not_see_who_waits(tmp_path: Path, kind: str) -> Non
     invite = flow.phones["moh"].last("INVITE")
     assert b"198.51.100.7" not in invite.data
     assert invite.from_tag.startswith(b"B2B.") == (kind == "stands")
+
+
+@pytest.mark.parametrize("death", [[], ["forget"]])
+@pytest.mark.parametrize(("asker", "other"), [("carrier", "carol"), ("carol", "carrier")])
+def test_what_one_joined_side_asks_refreshes_both_sessions(
+    tmp_path: Path, asker: str, other: str, death: list[str]
+) -> None:
+    """RFC 4028 §7.4: who has answered a re-INVITE counts his time from there."""
+    flow = Flow(tmp_path)
+    asks, answers = (
+        f"Supported: timer|Session-Expires: 600;refresher={who}" for who in ("uac", "uas")
+    )
+    said = f'body=o headers="Content-Type: application/sdp|{answers}"'
+    flow.run(["world policy=stands_and_transfers dialogs=100", *SET_UP[:3]])
+    flow.run([f'invite carrier bob call_id=x headers="{asks}"', *SET_UP[4:]])
+    flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@example.com>"', "wait 0"])
+    flow.run([f"reply carol 200 {said}", "wait 0", f"reply carrier 200 {said}", "wait 0"])
+    flow.run(["reply bob 200 NOTIFY", "reply bob 200 BYE", "wait 290"])
+    flow.run([f'dialog {asker} INVITE headers="{asks}"', *death])
+    flow.run([f"reply {other} 200 {said.replace('600', '900')}", f"ack {asker}"])
+    assert flow.run(["wait 290", "sweep"])[1:] == []
+    flow.run([f'dialog {asker} UPDATE headers="{asks.replace("600", "2000")}"'])
+    assert flow.run(["wait 577", "sweep"])[1:] == []
+    assert f"{other} <- BYE" in " ".join(flow.run(["wait 1", "sweep"]))

@@ -12,7 +12,7 @@ from typing import Any, Final
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.due import next_due
-from proxy.dialog.hidden import Hidden
+from proxy.dialog.hidden import Hidden, is_between
 from proxy.dialog.joint import joint_in, later_field
 from proxy.dialog.layout import AT_FLAGS, TIMED
 from proxy.dialog.nat import sender_reached_at
@@ -115,12 +115,22 @@ def answer_timed(
 ) -> tuple[Changes, bytes]:
     """What a 2xx says to who has asked; `asked` is what our Via has brought back of that."""
     asking, answering = timer_from(asked) if asked else None, wanted(answer, b"uac")
-    if dialog is not None:
-        sides, joint = {by_caller: asking, not by_caller: answering}, joint_in(dialog.payload)
-        if joint is not None:  # whoever speaks there is in another call
-            del sides[bool(joint.is_caller)]
-        note(worker, dialog, sides)
+    joint = None if dialog is None else joint_in(dialog.payload)
+    if dialog is not None and joint is None:
+        note(worker, dialog, {by_caller: asking, not by_caller: answering})
+    elif dialog is not None and joint is not None:
+        has_asked = bool(joint.is_caller) != dialog.from_caller
+        here, there = (asking, answering) if has_asked else (answering, asking)
+        note_own(worker, dialog, here)
+        note_own(worker, worker.calls.joints.partner(dialog), there)
     return without_timer(answer), b"" if asking is None else granted(asking)
+
+
+def note_own(worker: Any, dialog: Dialog | None, timer: SessionTimer | None) -> None:
+    """Keep the timer of who is in a call with an open end; the other side has it in its own."""
+    joint = None if dialog is None else joint_in(dialog.payload)
+    if dialog is not None and joint is not None and is_between(dialog.payload):
+        note(worker, dialog, {not joint.is_caller: timer})
 
 
 def note(worker: Any, dialog: Dialog, sides: dict[bool, SessionTimer | None]) -> None:
