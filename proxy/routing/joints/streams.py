@@ -110,6 +110,9 @@ class JoinedStreams:
     ) -> bool:
         """As `Anchoring.describe`, by both engines one after the other."""
         if not description_of(message):
+            if message.is_request and message.method == "INVITE":  # what comes back is an offer
+                for each in filter(is_carried, (self.near, self.far)):
+                    self.media.describe(each, as_in(each, message), go_on)
             return False
         worker = self.media.worker
         first, last = (self.near, self.far) if message.is_request else (self.far, self.near)

@@ -110,3 +110,18 @@ def test_what_joined_sides_say_passes_both_engines(tmp_path):
     assert call.reply(carol, 488, "INVITE") == 0
     undone = {each.rpartition(" ")[0] for each in stage.engine.said()}
     assert len(undone) == 4, "offer and answer of before, in both calls"
+
+
+def test_a_joined_side_that_has_offered_before_may_ask_for_an_offer(tmp_path):
+    """What comes in the 200 is no answer to its last one."""
+    call = Call(stage := Stage(tmp_path, transferring))
+    alice, carol = call.alice, stage.phone("carol", 3)
+    call.set_up()
+    call.transfer(call.bob, (carol, 6000), (alice, 4000))
+    call.ask(carol, "INVITE", sdp(6002)), call.reply(alice, 200, "INVITE", sdp(4002))
+    stage.engine.said()
+    assert call.ask(carol, "INVITE") == 0
+    assert call.reply(alice, 200, "INVITE", sdp(4004)) == 24_004
+    assert call.ask(carol, "ACK", sdp(6004)) == 26_004
+    told = [each.split()[0] for each in stage.engine.said()]
+    assert told == ["offer", "offer", "answer", "answer"]
