@@ -10,6 +10,7 @@ from pydantic import ValidationError
 from proxy.gateways.gateway import GatewayEntry
 from proxy.sip.header_ids import RECORD_ROUTE
 from tests.unit.gateways.test_logins import by_callee
+from tests.unit.routing.bench import with_policy
 from workers.gateways import Group, groups_of
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
 from workers.testing.policy_kit import PolicyKit
@@ -49,7 +50,9 @@ def test_the_gateway_calls_our_name_and_the_phone_its_own(kit: PolicyKit, contac
     assert (bye.to.hostport.decode(), bye.line) == (phone, f"BYE {contact}")
 
 
-def test_a_phone_that_moves_is_called_by_our_name_again(kit: PolicyKit) -> None:
+@pytest.mark.parametrize(("port", "shown"), [(5062, NAME), (5064, "192.0.2.1:5064")])
+def test_a_phone_has_our_name_until_it_moves(kit: PolicyKit, port: int, shown: str) -> None:
+    """Our Route brings back the Contact that it had at first, and no other."""
     phone, headers = "192.0.2.1:5062", {"Contact": "<sip:alice@192.0.2.1:5062>"}
     invite = kit.request("INVITE", "sip:+49@example.com", source=phone, headers=headers)[-1]
     answer = kit.answer(invite, 200, headers={"Contact": "<sip:192.0.2.50>"})[-1]
@@ -59,10 +62,28 @@ def test_a_phone_that_moves_is_called_by_our_name_again(kit: PolicyKit) -> None:
     again = kit.receive(
         f"INVITE sip:192.0.2.50 SIP/2.0\nVia: SIP/2.0/UDP {phone};branch=z9hG4bK-again\n"
         f"Max-Forwards: 70\nRoute: {routes}\n{names}CSeq: 99 INVITE\n"
-        "Contact: <sip:alice@192.0.2.1:5062>\n",
-        source=phone,
+        f"Contact: <sip:alice@192.0.2.1:{port}>\n",
+        source=f"192.0.2.1:{port}",
     )[-1]
-    assert again.header("Contact") == f"<sip:alice@{NAME}>"
+    assert again.header("Contact") == f"<sip:alice@{shown}>"
+    kit.answer(again, 200)
+    invite.data = invite.data.replace(f"@{NAME}".encode(), f"@{shown}".encode())
+    assert by_callee(kit, invite, "BYE", 1)[0].line == f"BYE sip:alice@192.0.2.1:{port}"
+
+
+def test_by_a_connection_our_name_stands_in_the_via_as_well(tmp_path: Path) -> None:
+    (tmp_path / "sipherd.toml").write_text('[listen]\ntcp = ["192.0.2.100:5060"]\n')
+    sets = {"a": {"members": {"north": {"uri": "sip:192.0.2.50;transport=tcp", "our_name": NAME}}}}
+    options = {"settings": tmp_path / "sipherd.toml", "gateways": sets}
+    kit = with_policy(tmp_path, "await request.relay_to('a')", **options)
+    sent = kit.request("INVITE", "sip:+49@example.com")[-1]
+    assert str(sent.header("Via")).startswith(f"SIP/2.0/TCP {NAME};branch=")
+
+
+def test_who_calls_our_name_knows_us_by_it_wherever_he_is(kit: PolicyKit) -> None:
+    invite = kit.request("INVITE", f"sip:+49@{NAME}", source="198.51.100.7:5060")[-1]
+    (route,) = invite.message.values(RECORD_ROUTE)
+    assert route.startswith(f"<sip:{NAME};lr;".encode())
 
 
 def test_calls_from_there_are_ours_and_go_on_by_that_name(kit: PolicyKit) -> None:
@@ -80,7 +101,7 @@ def test_calls_from_there_are_ours_and_go_on_by_that_name(kit: PolicyKit) -> Non
 @pytest.mark.parametrize(
     ("work", "contact"),
     [
-        ("request.record_route()", f"<sip:alice@{NAME}>"),
+        ("request.record_route(); request.add_header('X', '1')", f"<sip:alice@{NAME}>"),
         ("pass", "<sip:alice@192.0.2.1:5060>"),  # its BYE would not come by us
         ("request.record_route(); request.replace_header('Contact', '<sip:x@y>')", "<sip:x@y>"),
     ],

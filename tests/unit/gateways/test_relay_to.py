@@ -98,6 +98,18 @@ def test_silence_and_503_lead_on_and_the_answer_says_who_took_it(kit: PolicyKit)
     assert way(kit) == "way {'status': 200, 'taken': 'spare', 'tried': 3}"
 
 
+def test_only_what_a_gateway_could_not_carry_leads_on(kit: PolicyKit) -> None:
+    statuses = (403, 404, 408, 480, 500, 501, 502, 504, 505, 603)
+    led_on = [each for each in statuses if is_invite(kit.answer(call(kit), each)[-1])]
+    assert led_on == [408, 500, 502, 504]
+
+
+def test_the_policy_hears_of_what_could_not_be_sent(make: Make) -> None:
+    kit = make('request.log("way", status=(await request.relay_to("carriers")).status)')
+    kit.request("INVITE", "sip:1@example.com", headers={"Proxy-Require": "telepathy"})
+    assert way(kit).endswith("'status': 420}")
+
+
 def test_as_many_are_tried_as_the_policy_says_each_for_as_long(make: Make) -> None:
     kit = make('await request.relay_to("carriers", at_most=2, silence=1)')
     assert call(kit).to.host == b"192.0.2.50"
@@ -271,7 +283,7 @@ def figure(kit: PolicyKit, name: str, number: int) -> int:
 def test_who_gets_too_many_calls_a_second_is_passed_by_and_keeps_no_place(make: Make) -> None:
     members = {
         "north": {"uri": "sip:192.0.2.50", "calls": 5, "per_second": 1},
-        "south": {"uri": "sip:192.0.2.51"},
+        "south": {"uri": "sip:192.0.2.51", "per_second": 1},  # of its own
     }
     kit = make(
         """

@@ -12,7 +12,9 @@ from proxy.dialog.profiles import MOST_PLACES, Profiles, place_of
 from proxy.routing.gateway_addresses import GatewayAddresses
 from proxy.routing.gateways import SHARE_WAIT_S
 from tests.unit.gateways.test_logins import (
+    POLICY,
     TRUNK,
+    answered,
     by_callee,
     call,
     calls_on,
@@ -69,6 +71,22 @@ def test_a_prack_names_the_invite_as_its_receiver_has_seen_it(kit: PolicyKit) ->
     assert prack.header("RAck") == f"7 {number + 1} INVITE"
     (answer,) = kit.answer(prack, 200)
     assert answer.header("CSeq") == f"{number + 1} PRACK"
+
+
+def test_the_log_has_the_first_refusal_of_a_login_and_the_tenth(kit: PolicyKit) -> None:
+    for _ in range(11):
+        kit.answer(kit.answer(call(kit), 407, headers=challenge())[-1], 407, headers=challenge())
+    assert [fields["times"] for *_, fields in kit.world.log.events] == [1, 10]
+
+
+@pytest.mark.parametrize("status", [200, 488])
+def test_caller_and_policy_hear_what_is_said_after_a_login(tmp_path: Path, status: int) -> None:
+    told = "request.log('heard', status=(await request.relay()).status)"
+    kit = made(tmp_path, POLICY.replace("request.relay()", told))
+    (info,) = kit.follow_up(answered(kit), "INFO")
+    (again,) = kit.answer(info, 407, headers=challenge())
+    assert [each.message.status for each in kit.answer(again, status)] == [status]
+    assert [fields["status"] for *_, fields in kit.world.log.events] == [status]
 
 
 def test_what_cannot_be_sent_takes_no_place(kit: PolicyKit) -> None:
@@ -174,7 +192,10 @@ def test_places_that_another_node_does_not_need_are_waited_for(
 ):
     """Nodes divide the calls that a gateway takes, and this one has brought its share there."""
     monkeypatch.setattr(fake_worker, "Profiles", partial(Profiles, divided=True))
-    kit = trunk(tmp_path, {"north": {"uri": "sip:192.0.2.50", "calls": 5}, **others})
+    busy = {name: {"uri": "sip:192.0.2.49", "calls": 1} for name in ("off", "full")}
+    kit = trunk(tmp_path, {**busy, "north": {"uri": "sip:192.0.2.50", "calls": 5}, **others})
+    kit.gateway("off", enabled=False)
+    kit.gateway("full", calls=1)
     worker = kit.world.worker
     assert worker.dialogs is not None
     shares = worker.dialogs.store.profiles.table

@@ -50,6 +50,15 @@ def test_many_that_are_found_in_the_same_place():
                 assert (found.host, found.port) == (host, port)
 
 
+def test_a_flood_from_ever_new_sources_is_not_remembered():
+    first = Address.parse(b"192.0.2.1", 5060).sockaddr
+    known = Address.from_sockaddr(first)
+    assert Address.from_sockaddr(first) is known
+    for number in range(65_536):
+        Address.from_sockaddr(first[:4] + (11 << 24 | number).to_bytes(4, "big") + bytes(8))
+    assert Address.from_sockaddr(first) is not known
+
+
 def test_from_the_kernel():
     noisy = struct.pack("=H", 2) + b"\x00\x07\x7f\x00\x00\x01" + b"leftover"
     assert Address.from_sockaddr(noisy) == Address.parse(b"127.0.0.1", 7)

@@ -211,8 +211,9 @@ def test_folds_are_white_space_everywhere():
 
 def test_a_fold_that_ends_in_lf_alone_goes_on_as_it_should_be():
     """Or somebody behind us would take the rest for another line."""
-    folded = REGISTER.replace(b"phone 1.0", b"phone\n 1.0")
-    assert parse(folded).data == REGISTER.replace(b"phone 1.0", b"phone\r\n 1.0")
+    for value in (b"phone\n 1.0\n\tbeta", b'"\\\x07\xc3\xa4\n 1.0\n\tbeta"'):
+        right = REGISTER.replace(b"phone 1.0", value.replace(b"\n", b"\r\n"))
+        assert parse(REGISTER.replace(b"phone 1.0", value)).data == right
 
 
 @pytest.mark.parametrize("lower", [b"", b"SIP/2.0/UDP ", b'SIP/2.0/UDP h;x="', b"SIP/2.0/UDP h,"])

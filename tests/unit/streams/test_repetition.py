@@ -96,6 +96,7 @@ def test_a_request_that_is_sent_again_is_held_once():
     hold(held, "phone, come back", BYE, 0.7)
     timers.fire_due(1.3)
     assert said == [("phone", BYE), ("phone, come back", BYE)]
+    assert (held.count, held.has("phone")) == (1, False)
 
 
 def test_ten_thousand_requests_find_their_answers():
