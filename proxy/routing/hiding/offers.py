@@ -22,7 +22,7 @@ def answer_for_both(relay: Relay, dialog: Dialog) -> None:
     if relay.invite:
         check_interval(relay.message)
         take_turn(relay, dialog)
-    elif relay.message.method == "UPDATE" and relay.hiding.has_timers:
+    elif relay.message.method == "UPDATE" and relay.hiding.has_timers and dialog.is_live:
         refresh_answered(relay, dialog)
 
 

@@ -60,6 +60,13 @@ def test_an_update_that_says_more_than_that_its_sender_is_there_goes_on(tmp_path
     assert flow.run([f"dialog alice UPDATE {more}"])[-1].startswith(told)
 
 
+def test_no_session_is_refreshed_in_a_call_that_is_over(tmp_path):
+    """Its sender may have missed the BYE."""
+    flow = calling(tmp_path, "policy=stands_between dialogs=99", "")
+    flow.run(["end alice-2", "sweep"])
+    assert flow.run([f'dialog alice UPDATE headers="{ASKS}"'])[-1].startswith("alice <- 481")
+
+
 def test_other_requests_have_nothing_to_do_with_a_session(tmp_path):
     answer = "Session-Expires: 600;refresher=uac"
     flow = calling(tmp_path, "policy=stands_between dialogs=99", answer)
