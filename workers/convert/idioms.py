@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Final
 
 from workers.convert.calls import says_nat
@@ -183,11 +184,25 @@ def whole_cases(statement: Switch) -> list[tuple[list[Expression | None], list[S
     made: list[tuple[list[Expression | None], list[Statement]]] = []
     following: list[Statement] = []
     for labels, body in reversed(statement.cases):
-        ended = bool(body) and isinstance(body[-1], Jump)
-        if ended and isinstance(body[-1], Jump) and body[-1].kind == "break":
-            whole = body[:-1]
-        else:
-            whole = body if ended else [*body, *following]
-        following = whole
-        made.insert(0, (labels, whole))
+        following = _unbroken(body, following)
+        made.insert(0, (labels, following))
     return made
+
+
+def _unbroken(statements: list[Statement], following: list[Statement]) -> list[Statement]:
+    """These and what follows them; what a `break` within a condition skips goes into its ways."""
+    for at, each in enumerate(statements):
+        if isinstance(each, Jump):
+            return statements[:at] if each.kind == "break" else statements
+        if isinstance(each, If) and _breaks(each):
+            rest = _unbroken(statements[at + 1 :], following)
+            then, other = (_unbroken(way, rest) for way in (each.then, each.other))
+            return [*statements[:at], replace(each, then=then, other=other)]
+    return [*statements, *following]
+
+
+def _breaks(statement: Statement) -> bool:
+    """Whether it may leave the case in which it stands."""
+    if isinstance(statement, If):
+        return any(map(_breaks, [*statement.then, *statement.other]))
+    return isinstance(statement, Jump) and statement.kind == "break"
