@@ -517,7 +517,7 @@ def transformed(code: Code, change: str) -> Code | None:
         new = given[1] if name == "s.replace" and len(given) > 1 else ""
         return Code(f"{text}.replace({literal(given[0]).text}, {literal(new).text})", BYTES)
     if name in ("s.strip", "s.striptail") and given and given[0].isdigit():
-        part = f"[{given[0]}:]" if name == "s.strip" else f"[:-{given[0]}]"
+        part = f"[{given[0]}:]" if name == "s.strip" else f"[:{-int(given[0]) or ''}]"
         return Code(text + part, BYTES)
     if name == "param.value" and given:
         mark = f", {quoted(given[1])}" if len(given) > 1 else ""
