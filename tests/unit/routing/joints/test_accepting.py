@@ -15,7 +15,7 @@ OUTSIDE = "sip:4930123@198.51.100.7"
 class Call:
     """Alice has called somebody outside, who has answered."""
 
-    def __init__(self, home: str = "example.com", **options: Any) -> None:
+    def __init__(self, home: str = "alice@example.com", **options: Any) -> None:
         users = {"alice": "secret", "bob": "hidden"}
         self.kit = PolicyKit(users=users, profiles=["caller"], **options)
         self.kit.register("sip:carol@example.com", "sip:carol@192.0.2.3:5060")
@@ -27,7 +27,9 @@ class Call:
         for phone in (self.alice, self.carrier):
             phone.enter_dialog(self.answer.message, caller=phone is self.alice)
         self.carrier.peer = self.alice.contact
-        self.alice.local = self.alice.local.replace("example.com", home)  # as she writes it here
+        self.alice.local = self.alice.local.replace(
+            "alice@example.com", home
+        )  # as she writes it here
 
     def refer(self, to: str, number: int, login: str = "", by_callee: bool = False) -> list[Sent]:
         """A REFER within it."""
@@ -42,9 +44,9 @@ class Call:
         return sorted((decode(*each) for each in found), key=lambda record: record.counter)
 
 
-@pytest.mark.parametrize("home", ["example.com", "192.0.2.100"])
+@pytest.mark.parametrize("home", ["alice@example.com", "alice@192.0.2.100", "4930@example.com"])
 def test_who_transfers_shows_the_password_and_pays(home):
-    """Whoever is called by a carrier is so at the server's address, perhaps."""
+    """Whoever is called by a carrier is so at the server's address, or by a number, perhaps."""
     call = Call(home)
     accepted, told = call.refer("sip:carol@example.com", 11, login_for(call, 11))
     assert (accepted.message.status, told.message.method) == (202, "NOTIFY")
@@ -52,7 +54,7 @@ def test_who_transfers_shows_the_password_and_pays(home):
     (invite,) = call.kit.advance(0)
     assert str(invite) == "192.0.2.3:5060 INVITE sip:carol@192.0.2.3:5060"
     assert invite.header("From").startswith(f"<{OUTSIDE}>;tag=")
-    assert invite.header("Referred-By") == f"<sip:alice@{home}>"
+    assert invite.header("Referred-By") == f"<sip:{home}>"
     record = call.records()[-1]
     assert (record.forwarded_by, record.transferred_by) == (b"alice@example.com",) * 2
 

@@ -6,12 +6,14 @@ import pytest
 
 from proxy.dialog.call_detail import call_detail
 from proxy.dialog.decoded import decode
-from proxy.dialog.joint import plan_in
+from proxy.dialog.joint import CALLING, FAILED, JOINED, plan_in
 from proxy.dialog.states import DialogEvent, EndReason
 from tests.scenarios.policies import transfers, watched, with_registrar
 from tests.unit.routing.joints.test_deaths import carried
+from tests.unit.routing.joints.test_lamps import SDP
 from tests.unit.routing.joints.test_offering import CARRIER, THIRD, Moving, described
 from tests.unit.routing.joints.test_resuming import Telling
+from tests.unit.subscriptions.office import Office
 
 
 def test_each_record_names_another_call(tmp_path):
@@ -92,3 +94,32 @@ def test_a_ping_repeats_nothing_that_was_said_before_a_transfer(tmp_path):
     Telling(office.world.joints).sweep()
     office.turn()
     assert office.news(office.carrier) == office.news(office.third) == ["OPTIONS"]
+
+
+def test_an_ack_of_who_has_left_does_not_cross(tmp_path):
+    office, _ = joined(tmp_path)
+    office.send(office.second, office.second.in_dialog("ACK"))
+    assert office.news(office.third) == []
+
+
+def test_the_worker_that_has_asked_takes_the_answer_that_another_one_brings(tmp_path):
+    office = Moving(tmp_path)
+    joints, brought = office.world.joints, []
+    office.answer(office.third, THIRD)
+    office.world.worker.hand_over = lambda listener, source, data: not brought.append(data)
+    assert joints.bring(carried(office), office.carrier.reply(200, "INVITE", SDP, body=CARRIER))
+    office.world.worker.hand_over = None
+    joints.told(brought[0][1:])
+    office.turn()
+    assert office.news(office.carrier) == ["INVITE", "ACK"]
+
+
+@pytest.mark.parametrize("step", [CALLING, JOINED, FAILED, b""])
+def test_the_calls_of_a_transfer_are_wanted_until_it_is_over(tmp_path, step):
+    """Or until the call has ended in which it was asked for."""
+    office, Office.last = Moving(tmp_path), None
+    joints, key = office.world.joints, carried(office)
+    assert joints.transfer(key).note(step=step or CALLING, new=b"new", waits=b"music")
+    assert step or joints.open(key).end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    wanted = [joints.is_wanted(each, key) for each in (key, b"new", b"music", b"other")]
+    assert wanted == [step == CALLING] * 3 + [False]

@@ -2,6 +2,7 @@
 
 import pytest
 
+from proxy.sip.message import parse
 from tests.unit.routing.joints.test_lamps import Phone
 from tests.unit.routing.joints.test_offering import THIRD, Moving, described
 from tests.unit.routing.joints.test_resuming import Telling
@@ -72,3 +73,19 @@ def test_who_was_asked_for_an_offer_gets_its_ack_from_the_next_worker(tmp_path):
     office.turn()
     asked, ack = (office.third.last(method) for method in ("INVITE", "ACK"))
     assert (ack.cseq, b"a=inactive" in ack.body) == (asked.cseq, True)
+
+
+@pytest.mark.parametrize("is_elsewhere", [False, True])
+def test_an_answer_that_crosses_after_a_death_goes_by_the_worker_of_who_has_asked(
+    tmp_path, is_elsewhere
+):
+    office = Consulted(tmp_path)
+    office.go_on(9)
+    third, carrier, brought = office.third, office.carrier, []
+    office.send(third, third.in_dialog("INFO", cseq="7"))
+    office.world.start_worker()
+    office.world.worker.hand_over = lambda *what: brought.append(parse(what[2])) or is_elsewhere
+    office.send(carrier, carrier.reply(200, "INFO"))
+    answers = [each for each in third.received if each.cseq_method == "INFO"]
+    names = [(each.call_id, each.cseq) for each in brought + answers]
+    assert names == [(b"consultation", 7)] * (1 if is_elsewhere else 2)

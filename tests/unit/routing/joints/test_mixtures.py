@@ -179,15 +179,23 @@ def test_who_hangs_up_as_he_is_joined_leaves_nobody_behind(tmp_path):
     assert "BYE" in office.wanted("carrier")
 
 
-def test_who_transfers_hears_of_an_end_that_its_worker_has_not(tmp_path):
-    """An operator ends the new call as the worker dies."""
+@pytest.mark.parametrize(
+    ("reason", "code", "told"),
+    [
+        (EndReason.SETUP_TIMEOUT, 408, b"487 Request Terminated"),
+        (EndReason.FAILED, 0, b"487 Request Terminated"),  # the policy has dropped it
+        (EndReason.FAILED, 300, b"300 Multiple Choices"),
+    ],
+)
+def test_who_transfers_hears_of_an_end_that_its_worker_has_not(tmp_path, reason, code, told):
+    """The new call ends as the worker dies."""
     office = Mixture(tmp_path, policies.renegotiates)
     joints = office.world.joints
     plan = plan_in(joints.open(carried(office)).payload)
-    assert joints.open(plan.new).end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    assert joints.open(plan.new).end(DialogEvent.TERMINATE, reason, code)
     office.world.start_worker()
     office.look()
-    assert office.second.last("NOTIFY").body == b"SIP/2.0 487 Request Terminated\r\n"
+    assert office.second.last("NOTIFY").body == b"SIP/2.0 %b\r\n" % told
 
 
 def test_who_asks_in_a_call_that_is_over_hears_so(tmp_path):
@@ -215,6 +223,7 @@ def test_whoever_is_left_talks_to_somebody(tmp_path, request, seed):
     left = [each for each in ("carrier", "101", "103") if office.phones[each].peer]
     talks = {name: office.hearer(name) for name in left if name not in office.gone}
     assert all(talks.values())
+    assert not office.world.joints.questions, "nothing is kept of what was asked"
     assert all(talks.get(other, name) == name for name, other in talks.items())
     steps = [type(office).__name__, policy.__name__, *filter(None, happened)]
     engine = office.engines and office.engines.engine

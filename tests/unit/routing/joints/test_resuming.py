@@ -3,16 +3,19 @@
 import pytest
 
 from proxy.constants import INTERNAL_LISTENER, LOOK_MESSAGE
+from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.joint import ASKING, End, Plan, keep_plan, leave_open
 from proxy.dialog.layout import SIGNED_FROM
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.sweep import Sweep
+from proxy.routing.joints import resuming
 from proxy.routing.joints.consulting import consulted, want_offer
 from proxy.routing.joints.referral import plan_of
 from proxy.sip.scanner import call_id_hash, hash_call_id
 from tests.unit.routing.bench import request
 from tests.unit.routing.joints.test_accepting import Call
 from workers.control.commands.b2b import Party, begin_call
+from workers.testing.policy_kit import PolicyKit
 
 ABROAD = b"sip:0900@198.51.100.9"
 
@@ -56,6 +59,16 @@ def test_nobody_pays_whose_name_was_only_claimed():
     assert dialog.change(lambda record: keep_plan(record, plan) is None)
     joints.own.look(dialog.key)
     assert call.kit.world.collect() == []
+
+
+@pytest.mark.parametrize("is_caller", [True, False])
+@pytest.mark.parametrize("other", [b"sip:49@carrier.example", b"sip:example.com"])
+def test_without_passwords_the_user_of_ours_in_a_call_pays(is_caller, other):
+    names = (b"sip:b%6fb@example.com", other)[:: 1 if is_caller else -1]
+    record = DialogRecord(b"c\0a", from_uri=names[0], to_uri=names[1], callees=[Leg(b"b")])
+    ours = End(record.key, b"", b"b", is_caller)
+    found = resuming.payer(PolicyKit().world.worker, [(record, ours.other), (record, ours)])
+    assert found.aor == b"bob@example.com"
 
 
 def test_nobody_is_moved_to_a_side_that_another_call_has_taken():

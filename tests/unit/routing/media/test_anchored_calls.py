@@ -150,6 +150,27 @@ def test_a_reliable_answer_needs_no_other(call):
     ]
 
 
+def test_a_callee_that_has_made_the_last_offer_answers_nothing_by_its_200(tmp_path):
+    call = Call(Stage(tmp_path))
+    call.begin()
+    call.reply(call.bob, 183, "INVITE", sdp(5000), headers=RELIABLE)
+    call.bob.enter_dialog(call.alice.received[-1], caller=False)
+    call.bob.peer = call.alice.contact
+    assert call.ask(call.bob, "UPDATE", sdp(5002)) == 15002
+    call.reply(call.alice, 200, "UPDATE", sdp(4000)), call.engine.said()
+    call.reply(call.bob, 200, "INVITE")
+    assert call.engine.said() == []
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_an_answer_that_no_engine_takes_goes_on_as_it_came(call, is_restarted):
+    call.begin()
+    if is_restarted:
+        call.stage.restart()
+    call.engine.failure = b"Unknown call-id"
+    assert call.reply(call.bob, 200, "INVITE", sdp(5000)) == 5000
+
+
 def test_who_asks_for_an_offer_may_answer_it_while_it_rings(call):
     """RFC 3262 §5: in the PRACK, and what another one says again is the same answer."""
     call.offer = ""

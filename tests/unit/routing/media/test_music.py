@@ -12,12 +12,12 @@ SDP = "Content-Type: application/sdp"
 NO_MUSIC = "no music: the engine cannot play it"
 
 
-def stage_with(tmp_path, music: str) -> tuple[Stage, list[str]]:
+def stage_with(tmp_path, music: str) -> tuple[Stage, list[object]]:
     """A stage, and what its log warns of."""
     stage, told = Stage(tmp_path, with_registrar(parks)), []
     worker = stage.world.worker
     worker.media.music = music
-    worker.log.warning = lambda event, **fields: told.append(event)
+    worker.log.warning = lambda event, **fields: told.append((event, fields))
     return stage, told
 
 
@@ -61,12 +61,21 @@ def test_music_ends_when_somebody_fetches_the_caller(tmp_path):
     assert told == [f"play media {tag}", f"stop media {tag}"]
 
 
+def test_who_is_brought_to_a_place_by_a_transfer_hears_music(tmp_path):
+    call = Call(stage := stage_with(tmp_path, "/music.wav")[0])
+    call.begin(), call.reply(call.bob, 200, "INVITE", sdp(5000)), call.ack()
+    stage.send(call.bob, call.bob.in_dialog("REFER", headers="Refer-To: <sip:701@example.com>"))
+    stage.wait(0)
+    call.reply(call.alice, 200, "INVITE", sdp(4000)), stage.wait(0)
+    assert [each for each in call.engine.said() if " media " in each][-1].startswith("play ")
+
+
 def test_the_log_says_once_that_an_engine_cannot_play(tmp_path):
     stage, warned = stage_with(tmp_path, "/music.wav")
     stage.engine.plays = False
     for name in ("one", "two"):
         park(stage, name)
-    assert warned == [NO_MUSIC]
+    assert warned == [(NO_MUSIC, {"engine": stage.engine.name, "reason": b"none"})]
 
 
 def test_without_music_the_caller_is_on_hold(tmp_path):
@@ -77,20 +86,23 @@ def test_without_music_the_caller_is_on_hold(tmp_path):
     assert stage.engine.said() == []
 
 
-@pytest.mark.parametrize(("music", "is_late"), [("/music.wav", 0), ("/music.wav", 1), ("", 0)])
-def test_who_is_left_alone_hears_music_until_somebody_else_is_there(tmp_path, music, is_late):
+@pytest.mark.parametrize(
+    ("music", "is_late", "tag"),
+    [("/music.wav", 0, "alice2"), ("/music.wav", 0, "bob"), ("/music.wav", 1, ""), ("", 0, "")],
+)
+def test_who_is_left_alone_hears_music_until_somebody_else_is_there(tmp_path, music, is_late, tag):
     call = Call(stage := Stage(tmp_path, transferring))
     stage.world.worker.media.music = music
-    carol, bob = stage.phone("carol", 3), call.bob
+    carol, by = stage.phone("carol", 3), call.alice if tag == "bob" else call.bob
     call.set_up()
-    stage.send(bob, bob.in_dialog("REFER", headers="Refer-To: <sip:carol@example.com>"))
-    steps = [lambda: call.ask(bob, "BYE"), lambda: call.reply(carol, 200, "INVITE", sdp(6000))]
+    stage.send(by, by.in_dialog("REFER", headers="Refer-To: <sip:carol@example.com>"))
+    steps = [lambda: call.ask(by, "BYE"), lambda: call.reply(carol, 200, "INVITE", sdp(6000))]
     for step in reversed(steps) if is_late else steps:
         stage.wait(0)
         step()
     stage.wait(0)
     told = [each for each in call.engine.said() if " media " in each]
-    assert told == (["play media alice2", "stop media alice2"] if music and not is_late else [])
+    assert told == ([f"play media {tag}", f"stop media {tag}"] if tag else [])
 
 
 @pytest.mark.parametrize(("leaves", "is_held"), [(1, 0), (0, 0), (1, 1)])
