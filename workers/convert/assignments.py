@@ -237,6 +237,7 @@ def _without_uri(where: str) -> str:
 def forget_hop(scope: Scope) -> None:
     """To the Request-URI again."""
     _forget_gateways(scope)
+    scope.keep("next_hop").kinds.add(BYTES)  # a later pass may find a caller that has set it
     if "next_hop" in scope.path.where and scope.is_read("next_hop"):
         scope.write("next_hop", literal(""))
     scope.path.turn(lambda fact: [fact._replace(where=fact.uri)])

@@ -194,7 +194,11 @@ def _call(scope: Scope, key: str, kind: str, name: str) -> None:
         if "exit" not in known.leaves:
             scope.line(text)
         elif "return" in known.leaves:
-            scope.nodes.append(Fork(Code(text, BOOL), [Leave("exit")], []))
+            # Where others ask what it returns, None says that it has ended the script.
+            ended = (
+                Code(f"{text} is None", BOOL, COMPARED) if key in scope.asked else Code(text, BOOL)
+            )
+            scope.nodes.append(Fork(ended, [Leave("exit")], []))
         else:
             scope.line(text)
             scope.nodes.append(Leave("exit"))

@@ -95,11 +95,11 @@ def _chained(scope: Scope, value: Binary) -> Code:
         return condition(scope, value.right)
     start = after = scope.path
     scope.path = scope.assumed(start, value.left, is_and)
-    where, nodes, assigned = scope.path.where, len(scope.nodes), set(scope.function.assigned)
+    asked, nodes, assigned = scope.path.copy(), len(scope.nodes), set(scope.function.assigned)
     scope.conditional += 1
     try:
         right = condition(scope, value.right) if scope.path else (TRUE if is_and else FALSE)
-        if scope.path.where != where:  # lookup() has been asked for some of them
+        if scope.path != asked:  # lookup() or a route has been asked for some of them
             after = start.joined(scope.path)
     except Entangled:
         del scope.nodes[nodes:]
@@ -267,7 +267,9 @@ def _plain(sign: str, left: Code, right: Code) -> Code:
         among = 'in (b"", b"0")' if right.text == "0" else f'== b"{right.text}"'
         return Code(f"{left.within(ADDED)} {among}", BOOL, COMPARED)
     if left.kind == BOOL and right.text in ("1", "0", 'b"1"', 'b"0"'):
-        return left if right.text.strip('b"') == "1" else opposite(left)
+        number = as_int(right)
+        yes, no = (_plain(sign, Code(each, INT), number) for each in ("1", "0"))
+        return yes if yes == no else left if yes == TRUE else opposite(left)
     if sign in ("<", ">", "<=", ">=") or INT in (left.kind, right.kind):
         left, right = as_int(left), as_int(right)
         if left.text.lstrip("-").isdigit() and right.text.lstrip("-").isdigit():

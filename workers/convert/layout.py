@@ -84,6 +84,22 @@ def leaves(nodes: Nodes) -> set[str]:
     return found
 
 
+def before_return(nodes: Nodes, returns: bool = True) -> tuple[str, bool]:
+    """All that is said on the ways back to the caller, and whether there is one."""
+    text = ""
+    for node in reversed(nodes):
+        if isinstance(node, Leave):
+            returns = node.kind != "exit"
+        elif isinstance(node, Fork):
+            then, other = (before_return(way, returns) for way in (node.then, node.other))
+            returns = then[1] or other[1]
+            text += f"{node.test.text}\n{then[0]}{other[0]}" if returns else ""
+        else:
+            returns = returns or "return" in leaves([node])
+            text += flat([node]) if returns else ""
+    return text, returns
+
+
 def said(comments: list[str]) -> list[str]:
     """Comments as sentences; old code and rulers are left out."""
     lines: list[str] = []
@@ -309,10 +325,10 @@ def inlined(nodes: Nodes, names: tuple[str, ...], whole: str) -> Nodes:
         if isinstance(node, Line):
             for name in list(waiting):
                 at, value = waiting[name]
-                uses = re.findall(rf"(?<![\w.\"]){name}(?![\w=\"])", node.text)
+                around = re.split(rf"(?<![\w.\"]){name}(?![\w=\"]| :?= )", node.text)
                 is_near = at == len(made) - 1 or re.fullmatch(r'b?"[^"%]*"', value)
-                text = value.join(re.split(rf"(?<![\w.\"]){name}(?![\w=\"])", node.text))
-                if len(uses) == 1 and is_near and len(text) < COLUMNS - 16:
+                text = value.join(around)
+                if len(around) == 2 and is_near and len(text) < COLUMNS - 16:
                     node.comments = made[at].comments + node.comments
                     node.text = text
                     made.pop(at)

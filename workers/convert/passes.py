@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from dataclasses import replace
 from typing import Final
 
@@ -62,6 +63,7 @@ def translated(
             if spec := _SPEC.search(text):
                 now.constants[SPEC] = spec[1]
             now.twins = twins_in(text, _functions(now))
+            now.repeated = _repeated(blocks, lines)
             if prefix := _PREFIX.search(text):
                 now.constants[CALL_ID_PREFIX] = prefix[1]
             if _TOPOLOGY.search(text):
@@ -83,6 +85,20 @@ def _functions(scope: Scope) -> list[str]:
     ]
 
 
+def _repeated(blocks: list[Block], lines: list[Line]) -> set[str]:
+    """The routes that may run more than once for a request."""
+    calls = []
+    for block in blocks:
+        text = " ".join(each.text.partition("#")[0] for each in lines[block.first : block.last + 1])
+        named = [f"route[{name}]" for name in _ROUTE.findall(text)] * (1 + ("while" in text))
+        calls += [(f"{block.kind}[{block.name}]", each) for each in named]
+    found = {key for key, times in Counter(key for _, key in calls).items() if times > 1}
+    while more := {key for caller, key in calls if caller in found} - found:
+        found |= more
+    return found
+
+
+_ROUTE: Final = re.compile(r"""\broute\s*\(\s*["']?([\w-]+)""")
 _MID: Final = r"""(?m)^[^#\n]*["']mid_registrar["']\s*,\s*["']"""
 _SPEC: Final = re.compile(
     r"""(?m)^[^#\n]*["']auth["']\s*,\s*["']password_spec["']\s*,\s*["'](\$[^"']+)"""
@@ -188,6 +204,7 @@ class Pass(Translator):
             all_kept.writers |= kept.writers
             all_kept.kinds |= kept.kinds
             all_kept.may_be_none |= kept.may_be_none
+            all_kept.lasts |= kept.lasts
         for route, kind in work.function.asks.items():
             self.asked_next[route] = INT if INT in (kind, self.asked_next.get(route)) else kind
         kind, _, name = key[:-1].partition("[")

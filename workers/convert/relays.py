@@ -226,6 +226,7 @@ def on_failure(scope: Scope, call: Call) -> Code:
     """`t_on_failure("X")`: it follows the next relay."""
     name = first(scope, call)
     scope.path.change(failure=name if ("failure_route", name) in scope.blocks else "")
+    scope.keep("on_failure").kinds.add(ANY)  # a caller may have to hear of it
     if scope.is_read_here("on_failure"):  # for where it is not known which one is armed
         is_of_use = scope.does_something("failure_route", name)
         value = scope.names["failure_route", name] if is_of_use else "None"

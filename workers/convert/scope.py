@@ -39,7 +39,7 @@ from workers.convert.grammar import (
     parts_of,
     text_of,
 )
-from workers.convert.layout import Fork, Line, Nodes
+from workers.convert.layout import Fork, Line, Nodes, before_return
 from workers.convert.path import Path, assumed, beginning
 from workers.convert.report import DECIDE, Account, Entry
 from workers.convert.tokens import TEXT as QUOTED
@@ -94,6 +94,7 @@ class Kept:
     writers: set[str] = field(default_factory=set)
     kinds: set[str] = field(default_factory=set)
     may_be_none: bool = False  # somebody asks whether it has a value at all
+    lasts: bool = False  # a route may read what it has left there the last time
 
 
 Fact = TypeVar("Fact")
@@ -188,6 +189,7 @@ class Scope:
         self.settled: dict[str, str] = last.settled_next if last else {}
         self.settled_next: dict[str, str] = dict(self.settled)
         self.twins: dict[tuple[str, str], str] = last.twins if last else {}
+        self.repeated: set[str] = last.repeated if last else set()  # routes that may run again
         self.results: dict[str, Code] = {}  # what `$var(rc) = $rc` has kept
         self.leaking = last.leaks() if last else frozenset()
         self.calling = ""  # the function whose arguments are looked at
@@ -205,7 +207,15 @@ class Scope:
                 found |= (known.after.where | known.after.uris) - (before.where | before.uris)
                 if known.after.failures - before.failures - {""}:
                     found.add("on_failure")
+                if key.startswith("route["):
+                    found |= _chosen(before) & self._chosen_anew(key, known.after)
         return frozenset(found)
+
+    def _chosen_anew(self, key: str, after: Path) -> set[str]:
+        """The destinations that a function may have set when it returns."""
+        found = set(_SETS.findall(before_return(self.found[key].nodes)[0])) - {"on_failure"}
+        arms = self.works[key].function.keeps.get("on_failure", Kept()).kinds  # without a line
+        return found | (_chosen(after) & {"on_failure"} if arms else set())
 
     # -- what the translator does ---------------------------------------------------------------
 
@@ -336,13 +346,15 @@ class Scope:
         return not self.kept or (kept is not None and bool(kept.readers))
 
     def is_shared(self, name: str) -> bool:
-        """Whether several functions use it, so that it has to live in request.values."""
+        """Whether several functions or calls use it, so that it has to live in request.values."""
         if name == "user":
             return False  # the credentials of the request say it everywhere
         if name in DESTINATIONS:
             return name in self.leaking
         kept = self.kept.get(name)
-        return kept is not None and len(kept.readers | kept.writers) > 1
+        if kept is None:
+            return False
+        return len(kept.readers | kept.writers) > 1 or (kept.lasts and bool(kept.writers))
 
     def kind_of(self, name: str) -> str:
         """What a variable holds: numbers, truths, or texts if it ever holds one."""
@@ -375,6 +387,8 @@ class Scope:
         """The value of a variable; until it gets one it is nothing, or 0."""
         if name not in self.unneeded:
             self.keep(name).readers.add(self.function.name)
+        if name not in self.function.assigned and self.function.name in self.repeated:
+            self.keep(name).lasts = True
         kind = self.kind_of(name)
         empty = {BYTES: 'b""', INT: "0", BOOL: "False"}.get(kind, "None")
         if is_zero and kind != BOOL:
@@ -411,10 +425,7 @@ class Scope:
     def entering(self) -> set[str]:
         """What callers may have chosen already."""
         known = self.known.get(self.function.name)
-        if known is None or known.before is None:
-            return set()
-        found: set[str] = known.before.where | known.before.uris
-        return found | ({"on_failure"} if known.before.failures - {""} else set())
+        return _chosen(known.before) if known and known.before else set()
 
     def given(self, name: str, value: Code) -> Code:
         """A result that others may look at later."""
@@ -434,6 +445,11 @@ class Scope:
         return Code(name, value.kind)
 
 
+def _chosen(path: Path) -> set[str]:
+    """The destinations that may have been chosen on the way to a place."""
+    return path.where | path.uris | ({"on_failure"} if path.failures - {""} else set())
+
+
 def _alternative(text: str) -> Code:
     """One of the things that `or` joins."""
     if len(split(text, (" and ",))) > 1:
@@ -446,6 +462,7 @@ def _alternative(text: str) -> Code:
 HEADERS: Final = "reply_headers"  # what append_to_reply() has said
 # Where a request goes: functions hand these on to those that they call.
 DESTINATIONS: Final = ("targets", "next_hop", "gateways", "on_failure")
+_SETS: Final = re.compile(rf'\b({"|".join(DESTINATIONS)})(?:"\])? :?= (?!request\.values\.pop)')
 CHOICES: Final = frozenset(
     words(
         "ds_select_dst ds_select_domain ds_select ds_select_routes load_balance lb_start"

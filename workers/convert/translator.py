@@ -127,7 +127,7 @@ class Translator(Scope):
         self.returning = Path({})
         nodes = neat(self.block(self._returning(key, block.body)))
         self._unrefused()
-        nodes = inlined(nodes, (*DESTINATIONS, RESOURCE, HEADERS), "\n".join(lines_in(nodes)))
+        nodes = inlined(nodes, (*DESTINATIONS, RESOURCE, HEADERS), flat(nodes))
         if context == REQUEST and key == "route[]" and self.path and not ends(nodes):
             self._silence(nodes, self.path.acted)
         if not self.asked.get(key):
@@ -141,6 +141,7 @@ class Translator(Scope):
             and set(lines) <= {ANCHOR}
             and "exit" not in leaves(nodes)
             and self.returning == entered
+            and not any(self.function.keeps.get(each, Kept()).kinds for each in DESTINATIONS)
             and not asks_with_effect(nodes)
             and all(each.verdict != DECIDE for _, _, each in self.account.marks[marks:])
         ):
