@@ -214,13 +214,14 @@ def test_two_servers_ask_for_passwords_and_the_caller_hears_of_both(tmp_path, po
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.4:5060")
     trying, *invites = kit.request("INVITE", "sip:bob@example.com")
     for invite, status, realm in zip(invites, (407, 403, 407), ("one", "no", "two"), strict=True):
-        last = kit.answer(invite, status, headers={"Proxy-Authenticate": f'Digest realm="{realm}"'})
+        said = {"Proxy-Authenticate": f'Digest realm="{realm}"', "Record-Route": "<sip:inner;lr>"}
+        last = kit.answer(invite, status, headers=said)
     (answer,) = [each for each in last if not each.message.is_request]
     asked = sorted(answer.message.named(b"Proxy-Authenticate"))
     assert asked == [b'Digest realm="one"', b'Digest realm="two"']
     assert (answer.header("X-Seen"), answer.message.via_count) == (seen, 1)
-    assert str(answer.header("Via")).startswith("SIP/2.0/UDP 192.0.2.1:5060;branch=z9hG4bK-kit")
     assert answer.header("Call-ID") == trying.header("Call-ID")
+    assert (b"sip:inner" in answer.data) == ("hide" not in policy)
 
 
 def test_an_answer_counts_that_crosses_a_refusal_of_the_policy(tmp_path):

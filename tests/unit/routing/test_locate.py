@@ -266,15 +266,17 @@ def test_huge_answers_are_cut():
 
 def test_weights_are_shares():
     records = [Srv(0, 60, 1, b"a"), Srv(0, 30, 1, b"b"), Srv(0, 10, 1, b"c"), Srv(0, 0, 1, b"z")]
-    marks = [(number + 0.5) / 101 for number in range(101)]  # RFC 2782: 0 to their sum, inclusive
+    marks = [
+        (number + 0.5) / 1_010 for number in range(1_010)
+    ]  # RFC 2782: 0 to their sum, inclusive
     firsts = Counter(srv_order(records, lambda mark=mark: mark)[0].target for mark in marks)
-    assert firsts == {b"a": 60, b"b": 30, b"c": 10, b"z": 1}
+    assert firsts == {b"a": 600, b"b": 300, b"c": 100, b"z": 10}
 
 
 RECORDS = st.lists(
     st.builds(
         Srv,
-        st.sampled_from([0, 1, 10, 20, 65535]),
+        st.sampled_from([0, 1, 15, 16, 100]),
         st.integers(0, 65535),
         st.just(1),
         st.binary(max_size=3),

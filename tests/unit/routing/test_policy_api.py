@@ -929,7 +929,7 @@ def test_who_has_shown_a_certificate(kit: Make, names: bytes, shown: tuple[str, 
 
 def test_what_we_can_is_said_once(kit: Make) -> None:
     """RFC 3261 §11.2; what the policy says itself stands."""
-    office = kit("request.reply(200, headers=request.uri.user and 'allow : OPTIONS\\r\\n')\n")
+    office = kit("request.reply(200, headers=request.uri.user and 'ALLOW : OPTIONS\\r\\n')\n")
     for uri, is_own in (("sip:a@example.com", True), ("sip:example.com", False)):
         (answer,) = office.request("OPTIONS", uri)
         found = [answer.message.named(name) for name in (b"Allow", b"Accept", b"Supported")]

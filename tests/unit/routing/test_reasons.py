@@ -190,6 +190,15 @@ def test_who_was_asked_last_has_refused(tmp_path):
     assert (answer.line, told(kit)[:3]) == ("480 486 486", said)
 
 
+def test_who_hangs_up_between_two_relays_has_ended_the_call_at_once(tmp_path):
+    kit = written(
+        tmp_path, "request.create_dialog()\nawait request.relay()\nawait request.sleep(9)"
+    )
+    kit.answer(kit.request("INVITE", "sip:bob@192.0.2.2")[-1], 486)
+    kit.hang_up()
+    assert (told(kit)[0], told(kit)[3]) == (487, "caller")
+
+
 def test_a_no_within_a_call_is_none_to_the_call(tmp_path):
     kit = written(
         tmp_path,

@@ -147,6 +147,7 @@ def test_only_the_same_request_of_the_same_sender_is_a_loop(tmp_path):
     assert not loops(bob, ours, "192.0.2.1;branch=z9hG4bKa")  # sent back by who got it first
     assert loops(*again)
     assert not loops(*again, uri="sip:carol@192.0.2.2")
+    assert not loops(bob, f"{ours}0", again[2])
     assert not loops(*again, headers="Route: <sip:192.0.2.60;lr>")
     assert not loops(bob, ours.replace("2.100", "2.101"), "192.0.2.2;branch=z9hG4bKa")  # another's
     assert not loops(bob, ours, "192.0.2.2:5070;branch=z9hG4bKa")  # another phone there
@@ -219,15 +220,17 @@ def test_an_answer_says_once_where_the_callee_is():
     assert told is not None
     assert reach_in(SIGNER, told, CALLEE, answer.call_id, CONTACT) == reach
     assert tell_caller(SIGNER, b"<sip:192.0.2.101:5060;lr", answer, CONTACT, reach) == ()
-    again = response(200, routes=b"Record-Route: %b\r\n" % told)
-    assert tell_caller(SIGNER, route, again, CONTACT, reach) == ()
+    assert tell_caller(SIGNER, route, answer, b"", reach) == ()
+    for routes in (b"Record-Route: %b\r\n" % told, b"Record-Route: %b>\r\n" % route, b""):
+        assert tell_caller(SIGNER, route, response(200, routes=routes), CONTACT, reach) == ()
 
 
 def test_a_token_counts_for_nothing_else():
     token = flow_token(SIGNER, CALLEE, b"call", CONTACT, b"203.0.113.8:40001")
     assert not reach_in(SIGNER, token, CALLER, b"call", CONTACT)
     assert not reach_in(SIGNER, token, CALLEE, b"other", CONTACT)
-    assert not reach_in(SIGNER, token, CALLEE, b"call", b"sip:bob@10.0.0.5:5062")
+    for elsewhere in (b"sip:bob@10.0.0.5:5062", b"sip:10.0.0.5:5062", b"sip:bob@10.0.0.6:5060"):
+        assert not reach_in(SIGNER, token, CALLEE, b"call", elsewhere)
     forged = token.replace(b"203.0.113.8", b"203.0.113.9")
     assert not reach_in(SIGNER, forged, CALLEE, b"call", CONTACT)
     assert not reach_in(SIGNER, b";callee=", CALLEE, b"call", CONTACT)

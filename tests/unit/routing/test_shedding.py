@@ -15,7 +15,7 @@ from proxy.limits.overload import (
     REGISTER,
     OverloadRules,
 )
-from proxy.routing.shedding import kind_of
+from proxy.routing.shedding import come_back, kind_of
 from proxy.sip.message import parse
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
@@ -74,6 +74,8 @@ def test_new_work_is_refused_with_a_time_to_come_back(world, alice):
         assert answer.to == ALICE
         seen.add(int(answer.header("Retry-After") or ""))
     assert 10 <= min(seen) < max(seen) <= 20
+    times = {come_back(world.worker.shedder, drawn) for drawn in range(99)}
+    assert times == {b"Retry-After: %d\r\n" % seconds for seconds in range(10, 21)}
     assert world.count("sipherd:shed_options") == world.count("sipherd:shed_answered") == 20
     assert world.left() == (0, 0, 0)
 

@@ -29,7 +29,7 @@ def test_what_is_not_ours_says_nothing():
     ("contact", "there"),
     [
         (b"<sip:alice@10.0.0.1:5062;ob>;expires=9", b"<sip:alice@pbx.example>;expires=9"),
-        (b"<sip:10.0.0.1>", b"<sip:pbx.example>"),
+        (b'<sip:10.0.0.1:5062>;+sip.instance="<u>"', b'<sip:pbx.example>;+sip.instance="<u>"'),
     ],
 )
 def test_a_contact_at_another_place(contact, there):

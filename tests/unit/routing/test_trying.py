@@ -36,7 +36,8 @@ def answers_after(pause: float, folder: Path, then: int) -> list[str]:
     [
         (0.1, 403, ["403 Forbidden"]),
         (1.0, 403, ["403 Forbidden"]),  # who hears nothing asks again, if need be another worker
-        (4.0, 403, ["100 Trying", "403 Forbidden"]),
+        (3.1, 403, ["403 Forbidden"]),
+        (3.3, 403, ["100 Trying", "403 Forbidden"]),
         (0.1, 0, [LINE, "100 Trying"]),  # it has gone on
         (1.0, 0, [LINE, "100 Trying"]),
     ],

@@ -91,6 +91,7 @@ def test_bad_ports_and_sockaddrs():
         b"",
         b"\x02",
         bytes(16),
+        bytes(28),
         struct.pack("=H", 2) + bytes(4),
         struct.pack("=H", 10) + bytes(20),
     ):

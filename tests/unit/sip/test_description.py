@@ -62,6 +62,7 @@ def test_a_description_is_replaced_where_it_stands(kind, frame, length):
         (b"multipart/mixed", MIXED % SDP),
         (b"multipart/mixed;boundary=y", MIXED % SDP),
         (b"multipart/mixed;boundary=x1", b"--x1\r\nContent-Type: application/sdp\r\n\r\nv=0"),
+        (b"multipart/mixed;boundary=x1", MIXED.replace(b"sdp", b"sdpx") % SDP),
         (b"application/sdp", b""),
     ],
 )
@@ -109,5 +110,6 @@ def test_who_holds(text, held):
 
 @pytest.mark.parametrize(("port", "has"), [(0, False), (4, True)])
 def test_a_picture_that_was_refused_is_none(port, has):
-    found = read_description(message(b"application/sdp", b"m=video %d RTP/AVP 96\r\n" % port))
-    assert (found.has_video, len(found.addresses)) == (has, int(has))
+    text = b"m=video %d RTP/AVP 96\r\nm=audio 4 RTP/AVP 0\r\nc=IN IP6 ::\r\n" % port
+    found = read_description(message(b"application/sdp", text))
+    assert (found.has_video, len(found.addresses), found.is_hold) == (has, 1 + has, True)

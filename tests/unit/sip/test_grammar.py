@@ -178,3 +178,10 @@ def test_an_ipv6_address_is_one_to_everybody():
                     assert parse_uri(b"sip:[%b]" % text.encode()).host_is_v6 == is_one, text
                 except BadMessage:
                     assert not is_one, text
+
+
+def test_each_number_of_an_ipv4_address_within_one():
+    assert parse_uri(b"sip:[::255.0.10.255]").host_is_v6
+    for text in (b"1..2.3", b"1.2.3.", b"1.2.3.1000", b"1.2.3.4.5"):
+        with pytest.raises(BadMessage):
+            parse_uri(b"sip:[::%b]" % text)

@@ -60,7 +60,7 @@ def test_response_with_the_via_we_fixed_and_the_tag_that_there_is():
         (b";rport=1;received=6.6.6.6", b"1.2.3.4", b";rport=40000;received=1.2.3.4"),
         (b";rport=1", b"192.0.2.10", b";rport=40000;received=192.0.2.10"),
         (b";received=6.6.6.6;rport", b"1.2.3.4", b";rport=40000;received=1.2.3.4"),
-        (b";;received=6.6.6.6;a=b", b"192.0.2.10", b";a=b"),
+        (b";;received=6.6.6.6;alias;a=b", b"192.0.2.10", b";alias;a=b"),
         (b";rport", b"2001:db8::1", b";rport=40000;received=2001:db8::1"),
         (b";rport=", b"1.2.3.4", b";rport=40000;received=1.2.3.4"),
     ],

@@ -94,6 +94,12 @@ def test_the_refusal_of_an_odd_via_goes_to_the_sender(via):
     assert refusal_address(answer, SOURCE) is SOURCE
 
 
+def test_a_refusal_goes_where_the_topmost_via_says():
+    vias = b"Via: SIP/2.0/UDP 198.51.100.7:5070, SIP/2.0/UDP 6.6.6.6\r\nVia: SIP/2.0/UDP 6.6.6.7"
+    answer = refusal(b"OPTIONS sip:a SIP/2.0\r\n%b\r\n\r\n" % vias, BadMessage("x"), SOURCE)
+    assert refusal_address(answer or b"", SOURCE).hostport == b"198.51.100.7:5070"
+
+
 @pytest.mark.parametrize("via", [b"SIP/2.0/TCP 192.0.2.1", b"SIP/2.0/tls 192.0.2.1;;=;"])
 def test_what_came_by_a_connection_is_refused_there(via):
     source = address_by(SOURCE, TCP, 7)

@@ -12,7 +12,7 @@ from proxy.errors import BadMessage
 from proxy.sip import header_ids as h
 from proxy.sip.address import Address
 from proxy.sip.message import parse
-from proxy.sip.scanner import call_id_hash, find_call_id, hash_call_id, stands_alone
+from proxy.sip.scanner import STUN, call_id_hash, classify, find_call_id, hash_call_id, stands_alone
 from proxy.sip.stun import stun_binding_response
 from tests.pure_twin import load_pure
 from tests.unit.sip.samples import INVITE, REGISTER, RESPONSE
@@ -36,7 +36,8 @@ def test_as_parse_finds_it(name, before):
 
 
 def test_not_what_only_looks_like_it():
-    for line in (b"X-Call-ID: no", b"Call-IDs: no", b"ii: no", b"Subject: x\r\n Call-ID: no"):
+    folded = b"Subject: x\r\n Call-ID: no"
+    for line in (b"X-Call-ID: no", b"Call-IDs: no", b"Call-To: no", b"ii: no", folded):
         data = REGISTER.replace(b"Via:", line + b"\r\nVia:")
         assert found(data) == VALUE
     body = INVITE.replace(b"Call-ID:", b"X-Id:").replace(b"v=0", b"Call-ID: no")
@@ -70,7 +71,9 @@ def test_hash_spreads():
 @pytest.mark.parametrize("host", [b"192.0.2.1", b"2001:db8::1"])
 def test_stun_binding(host):
     source = Address.parse(host, 40000)
-    request = b"\x00\x01\x00\x00\x21\x12\xa4\x42" + bytes(range(12))
+    request = b"\x00\x01\x01\x04\x21\x12\xa4\x42" + bytes(range(12))
+    request += b"\x80\x22\x01\x00" + b"x" * 256  # SOFTWARE
+    assert classify(request) == STUN
     answer = stun_binding_response(request, source)
     assert answer[:2] == b"\x01\x01"
     assert answer[4:20] == request[4:20]

@@ -126,6 +126,8 @@ def test_different(left, right):
 )
 def test_aor_key(raw, key):
     assert aor_key(parse_uri(raw)) == key
+    if raw.startswith(b"sip"):
+        assert aor_key(parse_uri(raw), b"home") == b"".join(key.rpartition(b"@")[:2]) + b"home"
 
 
 @pytest.mark.parametrize("user", [b"a", b"%61"])

@@ -24,7 +24,9 @@ LONG = b"2001:0db8:0000:0000:0000:0000:0000:0007"
         (V6[:-3].replace(b"\0\x27", b"\0\x24"), b"[2001:db8::7]:40001"),
         (SIGNATURE + b"\x20\0\0\0", None),
         (V4.replace(b"\x21", b"\x20"), None),  # its own check, whatever it says besides
-        (SIGNATURE + b"\x21\x31\0\x01x", None),  # a unix socket's
+        (SIGNATURE + b"\x21\x31\0\xd8" + bytes(216), None),  # a unix socket's
+        (SIGNATURE + b"\x21\x11\0\x0b" + bytes(11), None),  # too short for what it says
+        (SIGNATURE + b"\x21\x21\0\x23" + bytes(35), None),
     ],
 )
 def test_header(header, named):
@@ -32,6 +34,7 @@ def test_header(header, named):
         assert read_header(header[:end]) is None
     found = read_header(header + b"OPTIONS sip:")
     assert found is not None
+    assert found == read_header(header), "whoever is behind it may say nothing at first"
     size, source = found
     assert size == len(header)
     assert (source.hostport if source else None) == named
@@ -46,7 +49,9 @@ def test_header(header, named):
         b"PROXY TCP4 192.0.2.7 10.0.0.1 40001 5060 x\r\n",
         b"PROXY TCP4 example.com 10.0.0.1 40001 5060\r\n",
         b"PROXY TCP4 192.0.2.7 10.0.0.1 99999 5060\r\n",
-        b"PROXY " + b"x" * 110,
+        b"PROXY UDP4 192.0.2.7 10.0.0.1 40001 5060\r\n",
+        b"PROXY TCP4 192.0.2.7 10.0.0.1 +4 5060\r\n",
+        b"PROXY " + b"x" * 101,
         SIGNATURE + b"\x31\x11\0\x0c" + bytes(12),
         SIGNATURE + b"\x22\x11\0\x0c" + bytes(12),
         SIGNATURE + b"\x21\x11\xff\xff",

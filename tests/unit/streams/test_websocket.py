@@ -53,6 +53,13 @@ def test_what_a_client_sends(size):
         assert found == [(PONG, b"in between")] * (len(pieces) - 1) + [(BINARY, payload)]
 
 
+def test_the_shortest_and_longest_pings_and_a_length_with_more_room_than_it_needs():
+    pings = [(PING, bytes(size)) for size in (1, 125)]
+    data = b"".join(client().send(Ping(payload)) for _, payload in pings)
+    data += b"\x81\xff" + (258).to_bytes(8, "big") + b"\0\0\0\0" + b"x" * 258
+    assert FrameReader().feed(data) == [*pings, (TEXT, b"x" * 258)]
+
+
 def test_only_text_travels_as_text():
     kinds = [kind_of(each) for each in (b"", b"Bob", "Böb".encode(), b"B\xf6b")]
     assert kinds == [TEXT, TEXT, TEXT, BINARY]
@@ -79,6 +86,8 @@ def test_what_we_send(size):
         (b"\x09\x80\0\0\0\0", PROTOCOL_ERROR),  # a ping in pieces
         (b"\x89\xfe\0\x7e" + bytes(4 + 126), PROTOCOL_ERROR),  # a long one
         (b"\x83\x80\0\0\0\0", PROTOCOL_ERROR),
+        (b"\x8b\x80\0\0\0\0", PROTOCOL_ERROR),
+        (b"\x88\x81\0\0\0\0x", PROTOCOL_ERROR),  # half a reason to close
         (b"\x89\xff" + bytes(5) + b"\1" + bytes(6), TOO_BIG),  # a ping that nobody gathers
         *((b"\x82\xff" + bytes(n) + b"\1" + bytes(11 - n), TOO_BIG) for n in range(6)),
     ],

@@ -79,7 +79,8 @@ def test_a_message_is_wanted_if_all_is_so(filters, wanted):
 
 def test_the_dialled_number_finds_a_call_too():
     dialled = message("INVITE sip:4930333@example.com SIP/2.0")
-    assert selection(callee="4930333").wanted(dialled, PHONE) == 8
+    for number in ("4930333", "4930222"):
+        assert selection(callee=number).wanted(dialled, PHONE) == 8
 
 
 def test_the_rest_of_a_wanted_call_is_wanted():
@@ -136,3 +137,7 @@ def test_one_call_for_several_traces():
     after = Selection([every, one])
     after.inherit(traced)
     assert after.wanted(message(), CARRIER) == 1 | 2
+    later = Selection(
+        [one, Trace(3, "d", "", ip="192.0.2.12"), Trace(4, "e", "", callee="4930222")]
+    )
+    assert [later.wanted(message(), side) for side in (PHONE, CARRIER)] == [2 | 16, 2 | 8 | 16]
