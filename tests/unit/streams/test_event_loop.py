@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 import struct
+import threading
 import time
 from contextlib import ExitStack
+from types import SimpleNamespace
 
 import pytest
 
@@ -33,9 +36,11 @@ def test_a_request_and_its_answer() -> None:
         assert [data for _, data in server.workers.messages] == [REQUEST % (1, 1), REQUEST % (2, 2)]
         source = server.workers.messages[0][0]
         assert (server.flows.is_open(source.flow), server.loop.admission.handshakes) == (True, 0)
-        server.send(again(source), ANSWER % (1, 1))
+        answers = [ANSWER % (n, n) for n in range(4)]
+        for answer in answers:
+            server.send(again(source), answer)
         server.turns()
-        assert phone.recv(4096) == b"\r\n" + ANSWER % (1, 1)
+        assert phone.recv(4096) == b"\r\n" + b"".join(answers)
 
 
 def test_what_nobody_answers_is_repeated_to_the_workers() -> None:
@@ -154,6 +159,29 @@ def test_nobody_there_is_said_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
         assert len(server.log.warnings) == 2
 
 
+def test_a_call_that_cannot_even_begin_is_told_once_for_each_reason() -> None:
+    """Of a thousand addresses, not of all there are."""
+    reasons = [errno.ENETUNREACH, errno.ENETUNREACH, errno.EADDRNOTAVAIL]
+
+    def prepare(sock: socket.socket) -> None:
+        number = reasons.pop(0)
+        raise OSError(number, os.strerror(number))
+
+    first, *others = (address_by(address_of(b"127.0.0.1", n), TCP) for n in range(1, 1_002))
+    with harness() as server:
+        server.loop.by_number[STREAM_LISTENERS] = SimpleNamespace(prepare=prepare)
+        for _ in range(3):
+            server.send(first, REQUEST % (1, 1))
+        server.turns(1)
+        assert server.workers.unsent == [REQUEST % (1, 1)] * 3
+        told = [(each["to"], each["reason"]) for _, each in server.log.warnings]
+        said = ("Network is unreachable", "Cannot assign requested address")
+        assert told == [(first.hostport, each) for each in said]
+        for each in (*others[:900], first, *others[900:], first):
+            server.loop.tell_failure(each, said[1])
+        assert len(server.log.warnings) == 2 + len(others) + 1
+
+
 def test_who_does_not_take_our_call_is_given_up_after_four_seconds() -> None:
     with harness() as server, socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
@@ -213,6 +241,8 @@ def test_there_are_no_more_than_may_be(bound: str) -> None:
     with harness(**{bound: 2}) as server, server.call(), server.call(), server.call() as third:
         assert third.recv(10) == b""
         assert server.counters.values[counters.STREAMS_REFUSED] == 1
+        told = {"source": b"127.0.0.1:%d" % third.getsockname()[1], "open": 2}
+        assert server.log.warnings == [("connection refused", told)]
         assert len(server.loop.connections) == 2
 
 
@@ -285,6 +315,20 @@ def test_a_connection_behind_a_balancer_is_forgotten_when_it_ends() -> None:
         server.turns()
         loop = server.loop
         assert (loop.connections, loop.to, loop.admission.by_source) == ({}, {}, {})
+
+
+def test_who_has_left_while_it_waited_for_its_turn_is_heard_and_then_closed() -> None:
+    """A turn greets sixteen, and nobody sleeps while there are more."""
+    with harness(proxies=("127.0.0.0/8",)) as server:
+        callers = [socket.create_connection(("127.0.0.1", server.port)) for _ in range(20)]
+        server.turns()
+        for number, caller in enumerate(callers):
+            with caller:
+                caller.sendall(b"PROXY UNKNOWN\r\n" + (ANSWER % (1, 1)) * (number % 2))
+        server.turns(2)
+        assert (len(server.workers.messages), len(server.loop.early)) == (8, 4)
+        server.turns(1)
+        assert (len(server.workers.messages), server.loop.connections) == (10, {})
 
 
 BARE = (ANSWER % (1, 1)).replace(b"Content-Length: 0\r\n", b"")
@@ -373,6 +417,25 @@ def test_who_has_nothing_to_do_sleeps() -> None:
         assert time.monotonic() - began >= 0.05
 
 
+@pytest.mark.parametrize("work", ["a message", "a greeting", "a timer", "a place to make"])
+def test_who_has_something_to_do_does_not_sleep(work: str) -> None:
+    """Else it would wake up to the end of a connection."""
+    with harness(proxies=("127.0.0.0/8",), handshakes=1 + (work != "a place to make")) as server:
+        caller = socket.create_connection(("127.0.0.1", server.port))
+        server.turns(2)
+        loop, (connection,) = server.loop, server.loop.connections.values()
+        if work == "a message":
+            server.mailbox.put(bytes(8))
+        elif work == "a greeting":
+            loop.early.append(connection)
+        elif work == "a timer":
+            loop.timers.start(loop.now - 9, 4.0, connection, 1)
+        late = threading.Timer(9.0, caller.close)
+        late.start()
+        assert loop.rest(60.0) == []
+        late.cancel(), caller.close()
+
+
 def test_how_long_a_phone_may_be_silent(monkeypatch: pytest.MonkeyPatch) -> None:
     """They are looked at every twenty seconds."""
     began = float(int(time.monotonic()))  # sums of whole seconds are exact
@@ -454,6 +517,18 @@ def test_who_will_never_answer_gives_requests_back_at_once() -> None:
         server.send(source, RINGING % (1, 1))
         server.turns()
         assert not server.loop.connections, "nor does it read"
+
+
+def test_who_has_closed_its_half_and_then_the_rest_is_not_waited_for() -> None:
+    with harness() as server, server.call() as phone:
+        phone.sendall(REQUEST % (1, 1))
+        phone.shutdown(socket.SHUT_WR)
+        server.turns()
+        assert (len(server.loop.connections), server.events) == (1, [])
+        phone.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        phone.close()
+        server.turns()
+        assert not server.loop.connections
 
 
 def test_a_closed_connection_holds_nothing():

@@ -88,6 +88,15 @@ def test_somebody_is_called_by_a_process_that_is_there() -> None:
         assert sending.goes_to(REQUEST) == sending.address
 
 
+def test_an_answer_whose_process_is_gone_with_the_connection_leaves_by_another() -> None:
+    sending, gone = Sending(TCP), FlowTable.create(1, 7)
+    sending.sender.flows.tables.append(gone)
+    flow = gone.open(0, STREAM_LISTENERS, TCP, False, 0, address_of(b"192.0.2.9", 1).sockaddr)
+    sending.address = address_by(sending.address, TCP, flow)
+    gone.close(0)
+    assert sending.goes_to(RESPONSE) == address_by(address_of(b"192.0.2.9", 5070), TCP)
+
+
 def test_a_full_ring_is_a_failure_and_who_sleeps_is_woken() -> None:
     sending, failed = Sending(TCP), []
     assert sending.mailbox.inbox.announce_sleep()

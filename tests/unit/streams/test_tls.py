@@ -211,6 +211,10 @@ def test_nothing_of_one_connection_reaches_another(settings: TlsSettings) -> Non
         TlsLayer(context, True).shake_hands(REQUEST % (1, 1))
     assert other[0].decrypted(other[1].encrypted(b"other")) == b"other"
     assert other[1].decrypted(other[0].encrypted(b"answer")) == b"answer"
+    leaving = greeted(context)
+    said = leaving[1].encrypted(b"bye") + leaving[1].last_word()
+    assert (leaving[0].decrypted(said + b"and more"), leaving[0].has_ended) == (b"bye", True)
+    assert other[0].decrypted(other[1].encrypted(b"still")) == b"still"
 
 
 def test_a_browser_that_does_not_wait_for_its_upgrade(settings: TlsSettings) -> None:

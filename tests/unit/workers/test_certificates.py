@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import ssl
 import time
+from collections import Counter
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
@@ -13,10 +14,13 @@ import pytest
 
 from proxy.constants import TLS
 from proxy.limits.counters import CERTIFICATE_DAYS_LEFT
+from proxy.shm.flows import OPEN, FlowTable
 from tests.unit.streams.pki import certificate
 from tests.unit.workers.conftest import without_rights
+from workers.child import Child
 from workers.settings.certificates import Certificates
 from workers.settings.streams import TlsSettings
+from workers.streams.delivery import Delivery
 from workers.streams.process import StreamsProcess, files_changed
 from workers.tables.streams import TICKET_KEY_BYTES
 
@@ -76,10 +80,31 @@ def test_a_renewed_certificate_is_shown_once_its_files_are_whole(
     assert renewed(lambda: certificate(tmp_path, "sip.example.com", stem="shown", days=9))
     assert "certificate renewed days_left=8" in lines[-1]
     assert counted.get(CERTIFICATE_DAYS_LEFT) == 8
+    certificate(tmp_path, "sip.example.com", stem="shown", days=5)
+    process.loop.admission = SimpleNamespace()
+    process.prepare(child)()
+    assert (counted.get(CERTIFICATE_DAYS_LEFT), renewed(lambda: None)) == (4, False), "by a reload"
     child.index = 1
     counted.set(CERTIFICATE_DAYS_LEFT, 0)
-    assert process.tell_days() == 8
+    assert process.tell_days() == 4
     assert counted.get(CERTIFICATE_DAYS_LEFT) == 0, "of several processes one says it"
     later = time.time() + 10 * 86_400
     monkeypatch.setattr(time, "time", lambda: later)
     assert process.tell_days() == 0, "it has ended"
+
+
+def test_a_process_looks_at_bans_each_second_and_at_certificates_each_minute(child, monkeypatch):
+    def tick(events: list[int]) -> list[int]:
+        loop.now += 0.5
+        return [child.stop_fd] * (loop.now > 1_130)
+
+    poller, done = SimpleNamespace(register=lambda *_: None), []
+    loop = SimpleNamespace(now=1_000.0, wake_fd=-1, poller=poller, tick=tick, rest=lambda _: [])
+    process: Any = StreamsProcess.__new__(StreamsProcess)
+    process.child, process.loop, process.flows = child, loop, FlowTable.create(0, 7)
+    process.delivery = Delivery(child)
+    process.keep_out = lambda: done.append("bans")
+    process.renew = lambda: done.append(loop.now)
+    monkeypatch.setattr(Child, "beat", lambda _: done.append(process.flows.state))
+    assert process.serve() == 0
+    assert Counter(done) == {OPEN: 261, "bans": 130, 1_060: 1, 1_120: 1}
