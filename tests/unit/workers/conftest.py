@@ -94,6 +94,15 @@ def child(config: Config, log: Log) -> Iterator[Child]:
 
 
 @pytest.fixture
+def pauses(monkeypatch: pytest.MonkeyPatch) -> list[None]:
+    """One for each time that a child has given a sign of life in the midst of long work."""
+    made: list[None] = []
+    pause = Child.pause
+    monkeypatch.setattr(Child, "pause", lambda child: made.append(pause(child)))
+    return made
+
+
+@pytest.fixture
 def tokyo(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Nine hours east of Greenwich, the whole year."""
     monkeypatch.setenv("TZ", "JST-9")

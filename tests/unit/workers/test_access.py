@@ -299,7 +299,7 @@ def test_a_file_that_cannot_be_trusted_is_put_aside(tmp_path, log, lines):
     tables.close(clean=True)
 
 
-def test_the_timekeeper_drops_what_nobody_may_believe(child, tables):
+def test_the_timekeeper_drops_what_nobody_may_believe(child, tables, pauses, monkeypatch):
     answers = answers_of(tables)
     now = int(time.time())
     answers.keep(b"sr\0known", FOUND, b"", now)
@@ -314,5 +314,8 @@ def test_the_timekeeper_drops_what_nobody_may_believe(child, tables):
     sweeper.forget(now + 1000)
     tables.answers.arena.unlock(tables.answers.stripe_at(hashed))
     assert (tables.answers.count, child.tables.slots.total(LOCK_TIMEOUTS)) == (1, 1)
+    for number in range(80):
+        answers.keep(b"sr\0%d" % number, ABSENT, b"", now)
+    pauses.clear(), monkeypatch.setattr("workers.timekeeper.process.SWEEP_BATCH", 4)
     sweeper.forget(now + 1000)
-    assert tables.answers.count == 0
+    assert (tables.answers.count, len(pauses) > 5) == (0, True)

@@ -24,6 +24,7 @@ from proxy.storage.status import SETTLED
 from proxy.versions.hlc import HybridClock
 from tests.shm.shm_family import run
 from tests.unit.dialog.calling import invite, response
+from tests.unit.workers.test_live_settings import with_one
 from tests.unit.workers.test_timekeeper import put
 from workers.child import Child
 from workers.control.commands import Commands
@@ -33,8 +34,9 @@ from workers.mailbox import Mailbox
 from workers.settings.cluster import ClusterSettings
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
+from workers.tables.folder import DAY
 from workers.timekeeper.day import DayKeeper
-from workers.timekeeper.dialogs import DialogKeeper
+from workers.timekeeper.dialogs import DialogKeeper, Lifetimes
 from workers.timekeeper.history import HistoryKeeper
 from workers.timekeeper.process import Sweeper
 
@@ -106,6 +108,22 @@ def test_ended_calls_are_written_and_then_forgotten(node, lines, monkeypatch):
     assert node.told() == []
 
 
+def test_many_calls_are_seen_to_in_stretches_with_signs_of_life_between(node, pauses, monkeypatch):
+    """Also by who looks for those that have begun."""
+    monkeypatch.setattr("workers.timekeeper.webhook.RECORDS", 1)
+    for number in range(90):
+        assert node.call(number).end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    node.child.config = with_one(node.child.config, "webhook", "url", "http://127.0.0.1:1/")
+    history = HistoryKeeper(node.child)
+    history.tick(0.0, NOW * 1_000)
+    DialogKeeper(node.child, history).follow(0.0, NOW * 1_000)
+    assert len(pauses) > 40
+    pauses.clear()
+    node.tracker.store.set_time((NOW + 5) * 1_000)
+    Lifetimes(node.child, node.tracker, None).sweep()
+    assert (node.table.count, len(pauses)) == (0, 2)
+
+
 def test_a_call_that_somebody_changes_meanwhile_is_not_written(node):
     """A late 2xx may bring it back to life."""
     dialog, lifetimes = node.ended(), node.keeper._lifetimes
@@ -117,7 +135,7 @@ def test_a_call_that_somebody_changes_meanwhile_is_not_written(node):
     assert node.child.tables.slots.total(counters.CDR_WRITTEN) == 0
 
 
-def test_a_call_whose_record_cannot_be_written_waits_and_does_not_come_back(child, tmp_path):
+def test_a_call_whose_record_cannot_be_written_waits_and_stays_ended(child, tmp_path, lines):
     child.config = configured(tmp_path, cdr_file=tmp_path)
     node = Node(child)
     dialog, failures = node.ended(), []
@@ -125,6 +143,7 @@ def test_a_call_whose_record_cannot_be_written_waits_and_does_not_come_back(chil
         assert node.tick(seconds) == 1
         failures.append(child.tables.slots.total(counters.CDR_FAILURES))
     assert failures == [1, 1, 2]
+    assert f'records wait file={tmp_path} reason="Is a directory" calls=1' in lines[-1]
     dialog.answered(response(200, b"late"), b"s:2", b"192.0.2.2:5060")
     assert not dialog.is_live
 
@@ -190,7 +209,7 @@ def test_what_dead_writers_have_left_is_taken_back_and_counted(node, tmp_path):
     assert [tables.slots.total(column) for column in columns] == [2, 2]
 
 
-def test_a_sample_of_the_day_has_all_calls_and_each_phone_s_user_once(node):
+def test_a_sample_of_the_day_has_all_calls_and_each_phone_s_user_once(node, lines):
     ringing = node.tracker.create(invite(3), b"s:1")
     ringing.provisional(response(180, number=3), b"s:2", b"192.0.2.2:5060")
     node.call(1)
@@ -200,6 +219,9 @@ def test_a_sample_of_the_day_has_all_calls_and_each_phone_s_user_once(node):
         day.failures = failed
         day.tick(begun), day.tick(begun + 60)
         assert day._samples == [[begun, 2, 1, failed]]
+    (node.child.config.node.runtime_dir / DAY).with_suffix(".new").mkdir()
+    day.tick(NOW)
+    assert 'curves not written reason="Is a directory"' in lines[-1]
 
 
 def test_a_new_revision_holds_from_its_commit_on(node, tmp_path):

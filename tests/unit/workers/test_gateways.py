@@ -19,6 +19,7 @@ from proxy.dialog.profiles import GATEWAY, Profiles, place_of, share_of
 from proxy.gateways import health
 from proxy.gateways.gateway import ASKED_NEVER, ASKED_WHILE_DOWN, GatewayEntry
 from proxy.limits.counters import LOCK_TIMEOUTS
+from proxy.routing.client.registering import NOT_REGISTERED
 from proxy.shm import layout
 from proxy.shm.cluster_page import ClusterPage
 from proxy.shm.flows import OPEN
@@ -28,6 +29,7 @@ from proxy.shm.gateway_table import (
     HEARD_AT,
     MISSES,
     REGISTER_CSEQ,
+    REGISTRATION,
     RESIZED,
     GatewayTable,
 )
@@ -423,6 +425,25 @@ def test_no_gateway_seems_down_while_there_are_no_connections(berlin):
         berlin.tick()
         asked.append((berlin.keeper._serial, berlin.table.get(row, REGISTER_CSEQ) > 0))
     assert asked == [(0, False), (1, True), (2, True)]
+    berlin.child.tables.cluster = ClusterPage.create(None, 1, ["vip"])
+    berlin.child.config = with_one(berlin.child.config, "dialog", "sharing_tag", "vip")
+    berlin.seconds += 600
+    berlin.tick()
+    found = berlin.keeper._serial, berlin.table.get(row, REGISTRATION)
+    assert found == (2, NOT_REGISTERED), "nor by a node that stands by"
+
+
+def test_a_finding_that_cannot_be_told_now_is_told_a_second_later(child, berlin):
+    neighbour, facts = Site(child, 2, "berlin"), child.tables.destinations
+    berlin.tick(), berlin.find(down=True)
+    stripes = range(facts.stripe_mask + 1)
+    for number in stripes:
+        facts.acquire(number)
+    berlin.tick()
+    for number in stripes:
+        facts.arena.unlock(facts.stripe_at(number))
+    assert child.tables.slots.total(LOCK_TIMEOUTS) == 1
+    assert [each.tick() for each in (neighbour, berlin, neighbour)] == [0, 1, 1]
 
 
 def test_a_command_holds_until_the_description_says_something_else(child):

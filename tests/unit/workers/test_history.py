@@ -31,6 +31,7 @@ from workers.control.commands import Commands
 from workers.control.commands.command import CommandError
 from workers.control.sentences import PLAIN, clock, refusal, sentence
 from workers.day_samples import samples_in
+from workers.mailbox import Mailbox
 from workers.tables.folder import DAY, HISTORY
 from workers.timekeeper.event_files import open_events
 from workers.timekeeper.history import HistoryKeeper, expired_in
@@ -157,6 +158,40 @@ def test_an_ended_call_is_counted_once_however_long_it_stays(keeper, child, tmp_
             keeper.keep_call(store, record.key)
     (one,) = told(child, ALICE.decode())
     assert ", 3 times since " in one
+
+
+def test_other_nodes_hear_of_an_answered_call_and_so_many_others_are_known(
+    keeper, child, tmp_path, monkeypatch
+):
+    monkeypatch.setattr("workers.timekeeper.history.KEPT", 2)
+    child.clusterer = Mailbox.open(4_096)
+    table = DialogTable.create(str(tmp_path / "dialogs"), 64, seed=7)
+    profiles = Profiles(ProfileTable.create(None, 16, 64), (), ())
+    store = DialogStore(table, profiles, DialogRules(), HybridClock(), None)
+    for name in b"abcd":
+        record = DialogRecord(b"%c\0a" % name, from_uri=b"sip:" + ALICE, to_uri=b"sip:" + BOB)
+        record.created_ms = record.ended_ms = NOW * 1_000
+        record.answered_ms, record.state = NOW * 1_000 * (name == ord("d")), DialogState.DELETED
+        assert table.commit(record.key, 0, encode(record), NOW, units_of(record.state))
+    for name in b"abacbcad":
+        keeper.keep_call(store, b"%c\0a" % name)
+    assert b"".join(Event.decode(each[1:]).call_id for each in child.clusterer.take(9)) == b"abcad"
+
+
+def test_what_others_tell_waits_for_the_file_while_there_is_room(child, keeper, pauses, lines):
+    """What cannot be read keeps nothing waiting."""
+    events, later = child.tables.events, HistoryKeeper(child)
+    events.push(0, b"", 0, b"of another version")
+    for number in range(200):
+        child.log.keep(CALL._replace(code=200, call_id=b"c%d@x" % number))
+    later.tick(0.0, NOW * 1_000)
+    assert "no history is written reason=" in lines[-1]
+    keeper.tick(1.0, NOW * 1_000)
+    assert (events.empty, len(told(child, "c199@x")), len(pauses) > 2) == (True, 1, True)
+    while events.used_bytes < events.size // 2:
+        events.push(0, b"", 0, CALL._replace(kind=99).encode().ljust(9_000))
+    later.tick(1.0, NOW * 1_000)
+    assert (events.empty, len(lines)) == (True, 1)
 
 
 def test_repetitions_are_told_in_one_sentence(child, keeper):

@@ -156,6 +156,14 @@ def test_a_notifier_that_begins_anew_looks_first_at_who_is_in_a_call(office):
     assert b"confirmed" in office.shown()[-1]
 
 
+def test_it_gives_signs_of_life_while_it_reads_many_calls(office, pauses, monkeypatch):
+    monkeypatch.setattr("workers.notifier.process.RECORDS", 1)
+    for number in range(40):
+        office.tracker.create(invite(number), b"s:1")
+    office.watch(), office.told(0.1)
+    assert len(pauses) > 20
+
+
 def test_a_record_that_somebody_holds_is_seen_to_a_minute_later(office):
     office.watch(), office.shown()
     office.subscriptions.forget(BOB, name_of(b"watching", b"t"), office.wall_ms)

@@ -45,6 +45,7 @@ from workers.timekeeper.load import (
     ticks_of,
 )
 from workers.timekeeper.process import Alarms, Sweeper
+from workers.timekeeper.rest import Rest
 
 NOW = 1_000_000
 
@@ -71,10 +72,16 @@ def test_what_is_due_goes_and_the_rest_stays(child):
     assert child.tables.slots.total(counters.USRLOC_LOCATION_EXPIRES) == 3
 
 
-def test_a_large_sweep_gives_signs_of_life(child):
+def test_a_large_sweep_gives_signs_of_life(child, pauses, monkeypatch):
     for number in range(900):
         put(child, b"u%d@x" % number, NOW - 1)
+    monkeypatch.setattr("workers.timekeeper.rest.BUCKETS", 16)
+    rest = Rest(child, child.tables.location)
+    assert [rest.is_over(NOW - 2) for _ in range(2)] == [True, False]
+    assert len(pauses) >= 900 // 16
+    pauses.clear()
     assert Sweeper(child).sweep(NOW) == 900
+    assert len(pauses) >= 900 // process.SWEEP_BATCH
     assert child.tables.location.count == 0
     assert child.tables.slots.row(child.slot).heartbeat > 0
 
@@ -252,7 +259,7 @@ def test_what_was_removed_is_forgotten_once_every_node_knows_it(
     assert child.tables.slots.total(counters.LOCK_TIMEOUTS) == len(tables) * is_shared
 
 
-def test_phones_that_have_left_make_room_for_others(child, lines, monkeypatch):
+def test_phones_that_have_left_make_room_for_others(child, lines, monkeypatch, pauses):
     """A quarter of the table is theirs, whichever nodes have yet to hear of them."""
     monkeypatch.setattr(Config, "replicates", lambda self, content: True)
     child.tables.cluster = ClusterPage.create(None, 7, [], [1], 5)
@@ -269,6 +276,24 @@ def test_phones_that_have_left_make_room_for_others(child, lines, monkeypatch):
     child.tables.slots.counters(3).add(counters.TABLE_FULL)
     sweeper.tick(50.0, NOW)
     assert any("refused=1 registered=9 removed=250 capacity=1000" in line for line in lines)
+    for number in range(99):
+        commit_bindings(child.tables.location, b"later%d@x" % number, 0, [gone])
+    pauses.clear()
+    sweeper.sweep_graves(NOW)
+    assert len(pauses) > 1, "all of them, in stretches"
+
+
+def test_what_a_policy_has_kept_stays_while_other_nodes_may_renew_it(child, tmp_path, pauses):
+    records = ScriptRecords.create(str(tmp_path / "a.table"), 100, seed=7)
+    child.tables.scripts, left = {"a": records}, []
+    long_ago = time.time_ns() // 1_000_000 - 700_000
+    writer = Writer(8, HybridClock(), lambda: long_ago, child.tables.slots.counters(3))
+    ScriptTable("a", records, 60, writer).set("key", 1)
+    for grace_s in (9_000, 5):
+        child.tables.cluster = ClusterPage.create(None, 7, [], [1], grace_s)
+        Sweeper(child).sweep_scripts()
+        left.append(records.count)
+    assert (left, len(pauses)) == ([1, 0], 2)
 
 
 def test_a_phone_that_somebody_else_writes_is_counted_and_found_again(child, monkeypatch):

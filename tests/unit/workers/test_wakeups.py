@@ -9,6 +9,7 @@ from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.shm.changes import ChangeRing
 from workers.timekeeper.rest import Rest
+from workers.turns import take_turns
 from workers.wakeups import Bell, Readers, add_to
 
 NOW = 1_700_000_000
@@ -60,3 +61,23 @@ def test_a_table_rests_until_it_changes_or_something_is_due(child):
     assert not rest.is_over(NOW + 59)
     assert rest.is_over(NOW + 60)
     assert rest.is_over(NOW + 61)
+
+
+def test_a_turn_comes_for_news_once_and_wakes_who_follows_its_changes(child):
+    def turn(now: float, wall_ms: int) -> int:
+        turns.append(now)
+        if len(turns) == 1:
+            assert ring.announce_sleep(0, ring.head)
+            ring.note(6, b"key"), add_to(news)
+        elif len(turns) == 3:
+            add_to(child.parent_fd)
+        return 20
+
+    turns, ring = [], child.tables.changes
+    child.stop_fd, child.parent_fd, news, reader = fds = [os.eventfd(0) for _ in range(4)]
+    child.readers.eventfds.append(reader)
+    assert take_turns(child, turn, news) == 0
+    assert (len(turns), turns[2] - turns[1] > 0.015) == (3, True)
+    assert (child.up, is_readable(reader)) == (True, True)
+    for fd in fds:
+        os.close(fd)
