@@ -5,7 +5,10 @@ from __future__ import annotations
 import os
 import signal
 import struct
+import time
+from collections import deque
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,7 +16,7 @@ from proxy.errors import ConfigError, ShmError, SipherdError
 from workers.child import Child, ChildSpec, ExitCode, run_target
 from workers.supervisor.resources import Resources
 from workers.supervisor.restarts import Expected, Replace, decide, note_failure
-from workers.supervisor.signals import AT_ONCE
+from workers.supervisor.signals import AT_ONCE, SupervisorWait
 from workers.supervisor.slots import Exit, Slot
 
 
@@ -160,16 +163,41 @@ def test_who_could_not_be_noted_is_not_forgotten(resources):
     assert found == {7, 8, 9}
 
 
+def test_signals_that_could_not_be_noted_are_not_forgotten(resources):
+    sent = [signal.SIGHUP, signal.SIGUSR1, signal.SIGTTIN]
+    before, waiter, read = signal.pthread_sigmask(signal.SIG_BLOCK, sent), SupervisorWait(), []
+    for number in sent:
+        signal.raise_signal(number)
+    try:
+        with pytest.raises(MemoryError):
+            waiter.wait(None, SimpleNamespace(extend=Short().update))
+        waiter.watch(resources.ready[0], lambda: read.append(os.read(resources.ready[0], 9)))
+        os.write(resources.ready[1], b"up")
+        waiter.wait(-1.0, found := deque())
+        began = time.monotonic()
+        waiter.wait(0.02, found)
+        assert (list(found), read, time.monotonic() - began >= 0.02) == (sent, [b"up"], True)
+    finally:
+        while signal.sigtimedwait(sent, 0):
+            pass
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        os.close(waiter.signal_fd)
+
+
+CANNOT, STOPPED = "cannot start reason=x", "stopped by an error reason=x"
+UNEXPECTED = "unexpected error error=ValueError('x') trace=\"  File"
+
+
 @pytest.mark.parametrize(
-    ("error", "at_start", "later"),
+    ("error", "at_start", "later", "said"),
     [
-        (ConfigError(["x"]), ExitCode.CONFIG_ERROR, ExitCode.CONFIG_ERROR),
-        (ShmError("x"), ExitCode.SHM_CORRUPT, ExitCode.CRASHED),
-        (SipherdError("x"), ExitCode.BOOT_FAILED, ExitCode.CRASHED),
-        (ValueError("x"), ExitCode.BOOT_FAILED, ExitCode.CRASHED),
+        (ConfigError(["x"]), ExitCode.CONFIG_ERROR, ExitCode.CONFIG_ERROR, [CANNOT]),
+        (ShmError("x"), ExitCode.SHM_CORRUPT, ExitCode.CRASHED, ["shared file unusable reason=x"]),
+        (SipherdError("x"), ExitCode.BOOT_FAILED, ExitCode.CRASHED, [CANNOT, STOPPED]),
+        (ValueError("x"), ExitCode.BOOT_FAILED, ExitCode.CRASHED, [UNEXPECTED]),
     ],
 )
-def test_what_a_child_says_by_its_exit_status(error, at_start, later, child, lines):
+def test_what_a_child_says_by_its_exit_status(error, at_start, later, said, child, lines):
     def fail(child: Child) -> int:
         raise error
 
@@ -177,7 +205,8 @@ def test_what_a_child_says_by_its_exit_status(error, at_start, later, child, lin
     assert run_target(child, ChildSpec("x", fail)) == at_start
     child.beat()
     assert run_target(child, ChildSpec("x", fail)) == later
-    assert len(lines) == 2
+    for line, words in zip(lines, said * (3 - len(said)), strict=True):
+        assert f"]: {words}" in line
 
 
 def test_a_fork_that_answers_a_question_says_nothing_for_its_parent(child: Child) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import select
 import socket
@@ -72,7 +73,6 @@ def test_what_fails_when_time_passes_costs_no_more(loop, world):
     assert [event[1] for event in world.log.events] == ["internal error"] * 3
 
 
-@pytest.mark.compiled
 def test_what_could_not_leave_is_told_with_the_reason(loop, world):
     from workers.udp.datagrams import DatagramSocket
 
@@ -81,19 +81,20 @@ def test_what_could_not_leave_is_told_with_the_reason(loop, world):
         sender = DatagramSocket(ours.fileno(), 0)
         loop.sockets.append(sender)
         loop.senders[0] = sender
-        everybody = address_of(b"255.255.255.255", 5060)
+        everybody = address_of(b"127.255.255.255", 5060)
         gone = address_by(PEER, TLS, 7)
         loop.layer.outbox = [(QUESTION, everybody, 0, None)] * 2
         loop.flush()
         assert (loop.counters.get(ids.SEND_ERRORS), loop.counters.get(ids.SENT_DATAGRAMS)) == (2, 0)
         del world.log.events[1:]
         loop.report([(b"SIP/2.0 200 OK\r\nVia: x", gone, 0, None)])
+        assert loop.reason_unsent(address_by(PEER, TLS), 0) == "no process takes it"
     assert [(event[1], event[2]) for event in world.log.events] == [
         (
             "send failed",
             {
                 "message": b"OPTIONS sip:192.0.2.100 SIP/2.0",
-                "address": b"255.255.255.255:5060",
+                "address": b"127.255.255.255:5060",
                 "transport": b"udp",
                 "reason": "Permission denied",
             },
@@ -355,17 +356,27 @@ class Caller(TransactionUser):
         self.failures += 1
 
 
+class Clumsy(TransactionUser):
+    """Has a mistake."""
+
+    def transport_failed(self, transaction: Transaction, now: float) -> None:
+        raise RuntimeError("of ours")
+
+
 def test_each_listeners_messages_leave_by_its_own_socket(loop):
-    """And who waits for an answer to what could not leave is told at once."""
+    """And who waits for an answer to what could not leave is told at once, whoever else fails."""
     senders: Any = {0: Sender(), 3: Sender()}
     loop.senders.update(senders)
     loop.sockets.extend(senders.values())
     caller, nobody = Caller(), address_of(b"192.0.2.9", 5060)
     loop.layer.outbox = [(b"to 0", PEER, 0, None), (b"to 3", PEER, 3, None)]
+    senders[3].refusal = errno.EMSGSIZE
+    assert loop.reason_unsent(nobody, 3) == "Message too long"
+    loop.layer.send_request(b"z9hG4bKw", "OPTIONS", QUESTION % 2, nobody, 0, Clumsy(), 0.0)
     loop.layer.send_request(b"z9hG4bKx", "OPTIONS", QUESTION % 1, nobody, 3, caller, 0.0)
     loop.flush()
     assert [each.sent for each in senders.values()] == [[b"to 0"], [b"to 3"]]
-    assert caller.failures == 1
+    assert (caller.failures, loop.counters.get(ids.INTERNAL_ERRORS)) == (1, 1)
     assert loop.counters.get(ids.SENT_DATAGRAMS) == 2
 
 

@@ -225,6 +225,9 @@ def test_a_file_is_appended_to(tmp_path):
     sink.write(b"third\n")
     assert file.read_bytes() == b"third\n"
     assert not os.get_inheritable(sink._fd), "the next program opens its own"
+    opened = len(os.listdir("/proc/self/fd"))
+    assert (sink.reopen(), len(os.listdir("/proc/self/fd")) <= opened) == ("", True)
+    assert LogSink(None).reopen() == "", "stderr stays"
 
 
 def test_events_that_find_no_room_are_counted():

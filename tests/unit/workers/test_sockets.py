@@ -9,6 +9,8 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from errno import ENOMEM
+from itertools import product
 from types import SimpleNamespace
 from typing import Any
 
@@ -21,6 +23,7 @@ from proxy.limits.overload import REFRESH, OverloadRules, Shedder, draw
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.shards import SHARDS
 from proxy.sip.scanner import call_id_hash
+from tests.unit.workers.conftest import without_rights
 from workers import bpf
 from workers.child import ChildSpec
 from workers.kernel_sockets import IP_FREEBIND, why_refused
@@ -91,6 +94,9 @@ def test_a_group_keeps_what_has_its_address(group):
     group.narrow()
     assert len(group.fds) == 5
     stranger = os.dup(group.fds[0])
+    os.set_blocking(stranger, True)  # as a service manager hands it down
+    again = open_group(group.endpoint, 1, 65_536, [stranger])
+    assert (again.fds, again.bound, os.get_blocking(stranger)) == ([stranger], 1, False)
     with pytest.raises(SocketError, match="is something else"):
         open_group(Endpoint("127.0.0.1", free_port()), 1, 65_536, [stranger])
     os.close(stranger)
@@ -166,8 +172,31 @@ def test_what_begins_like_a_call_id_misleads_nobody(group, reach):
             )
             owner = (call_id_hash(sent) % SHARDS) % 3
             assert members[owner].recv(2_000) == sent, sent
+        far = ((0, "Call-ID: "), (393, f"{LIKE_IT[1]}{'a' * (reach.second - 48)}\r\nCall-ID: "))
+        for number, (less, name) in product(range(9), far):  # as far as it looks
+            call_id = f"{number}".ljust(reach.call_id - 1, "a")
+            sent = message_with(call_id, name, reach.first - 80 - less)
+            client.sendto(sent, ("127.0.0.1", group.endpoint.port))
+            assert members[(call_id_hash(sent) % SHARDS) % 3].recv(2_000) == sent, sent
     for each in members:
         each.close()
+
+
+@pytest.mark.parametrize(
+    ("errors", "told"),
+    [((ENOMEM,), []), ((ENOMEM, ENOMEM), [ENOMEM]), ((errno.EPERM,), [errno.EPERM])],
+)
+def test_a_shorter_program_is_tried_where_there_is_no_room(group, errors, told, monkeypatch):
+    def attach_program(fd: int, option: int, code: list[bpf.Instruction]) -> None:
+        tried.append(code)
+        for number in errors[len(tried) - 1 :]:
+            raise OSError(number, os.strerror(number))
+
+    tried, log = [], KeptLog()
+    monkeypatch.setattr(bpf, "attach_program", attach_program)
+    steer([group], 3, log)
+    assert tried == [steering.program(3, each) for each in REACHES[: 1 + (ENOMEM in errors)]]
+    assert [each[2] for each in log.events] == [{"reason": os.strerror(each)} for each in told]
 
 
 def test_a_kernel_with_little_room_steers_as_well():
@@ -245,13 +274,8 @@ def test_ipv6_is_ipv6_only():
 
 def test_without_rights_it_has_the_buffer_that_the_kernel_grants_to_anybody():
     """Not less than asked for; the kernel doubles it for what it needs itself."""
-    before = os.geteuid()
-    if before == 0:
-        os.seteuid(65_534)
-    try:
+    with without_rights():
         made = open_group(Endpoint("127.0.0.1", free_port()), 1, 32_768, [])
-    finally:
-        os.seteuid(before)
     with socket.socket(fileno=made.fds[0]) as member:
         assert member.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) == 65_536
 
@@ -432,6 +456,11 @@ def test_filters_come_with_the_pressure_and_go_with_it(ours, shedder):
     counting.dropped += 5  # not ours: the buffer was full
     early.calm()
     assert counters.get(SHED_UNREAD) == 55
+    counting.fd = os.eventfd(0)  # which takes no filter
+    early.follow(101.0), os.close(counting.fd)
+    assert [(each[1], [*each[2]]) for each in log.events] == [
+        ("overload filter refused", ["reason"])
+    ]
 
 
 def test_no_descriptor_is_taken_away(ours, shedder):

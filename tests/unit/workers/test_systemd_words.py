@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from tests.unit.workers.conftest import without_rights
 from tests.unit.workers.test_sockets import free_port
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
@@ -121,11 +122,38 @@ def test_what_was_handed_to_another_process_is_not_ours():
     assert given == {"HOME": "/"}
 
 
-def test_kept_sockets_of_another_address_are_closed(log):
+def test_what_was_handed_to_us_is_known_by_its_names(listener, monkeypatch):
+    first = max(map(int, os.listdir("/proc/self/fd"))) + 1
+    fds = [os.dup2(listener.fileno(), first + number) for number in range(4)]
+    monkeypatch.setattr("workers.supervisor.systemd.FIRST_FD", first)
+    given = {"LISTEN_PID": str(os.getpid()), "LISTEN_FDS": "4", "LISTEN_FDNAMES": "a:b:a"}
+    assert handed_down({**given, "LISTEN_FDS": ""}) == {}
+    assert handed_down(given) == {"a": [first, first + 2], "b": [first + 1], "": [first + 3]}
+    for fd in fds:
+        assert not os.get_inheritable(fd)
+        os.close(fd)
+
+
+def test_an_address_that_is_elsewhere_and_a_small_buffer_are_told(log, lines):
+    most = int(Path("/proc/sys/net/core/rmem_max").read_text())
+    addresses = [f"{host}:{free_port()}" for host in ("127.0.0.1", "192.0.2.77")]
+    config = Config.model_validate({"listen": {"udp": addresses, "receive_buffer": most + 8}})
+    with without_rights():
+        for group in _open_groups(config, log, {}).values():
+            group.close()
+    remedy = f'remedy="sysctl -w net.core.rmem_max={most + 8}"'
+    assert [line.partition("]: ")[2].strip() for line in lines] == [
+        "address is not on this machine yet address=192.0.2.77",
+        f"small receive buffer wanted={most + 8} granted={most} {remedy}",
+    ]
+
+
+def test_kept_sockets_of_another_address_are_closed(log, lines):
     listen = {"udp": [f"127.0.0.1:{free_port()}"], "receive_buffer": 65_536}
     ours = os.eventfd(0)
     (group,) = _open_groups(Config.model_validate({"listen": listen}), log, {"a": [ours]}).values()
     with pytest.raises(OSError, match="Bad file descriptor"):
         os.fstat(ours)
+    assert lines == []
     for fd in group.fds:
         os.close(fd)

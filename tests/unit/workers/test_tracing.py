@@ -19,6 +19,7 @@ from proxy.tracing.kept_messages import KeptMessages
 from proxy.tracing.selection import Selection
 from proxy.tracing.traces import CONFIGURED, PAGE, SENT, Trace, decode, encode
 from tests import hep
+from tests.unit.dialog.calling import invite
 from tests.unit.workers.test_live_settings import with_one
 from workers.internal_messages import InternalMessage
 from workers.settings.tracing import TraceSettings
@@ -65,6 +66,18 @@ def test_what_was_received_and_sent_is_copied_in_its_order(child):
     assert ring.pop(1)[0][2] == times[2] + 1_000
 
 
+def test_what_no_trace_wants_hides_nothing_behind_it(child):
+    ring, traffic = child.tables.traced, Traffic(child.tables.slots.counters(3))
+    selection = Selection([Trace(2, "one", PAGE, caller="alice")])
+    traffic.tap = Tap(ring, selection, (PHONE.sockaddr, SERVER.sockaddr), traffic.counters)
+    wanted = invite().data
+    others = wanted.replace(b"alice", b"carol").replace(b"call-1", b"call-2")
+    traffic.received([(1, PHONE.sockaddr, MOMENT_NS, data) for data in (others, wanted)])
+    traffic.sent([(data, PHONE, 1, None) for data in (others, wanted)])
+    way = SERVER.sockaddr + PHONE.sockaddr
+    assert [(each[1], each[3]) for each in ring.pop(9)] == [(way, wanted)] * 2
+
+
 def test_a_full_ring_costs_copies_and_no_time(child):
     tap = tap_of(child, Inbox.create(None, 4_096))
     tap.received([(0, PHONE.sockaddr, MOMENT_NS, BYE * 20)] * 10)
@@ -81,12 +94,12 @@ def test_a_worker_copies_what_is_traced_by_now(child):
     traffic = Traffic(child.tables.slots.counters(3))
     worker.identity = SimpleNamespace(listeners=[SERVER])
     follower = TraceFollower(child, worker, traffic)
-    invite = (
+    first = (
         b"INVITE sip:b@b SIP/2.0\r\nVia: SIP/2.0/UDP 192.0.2.2;branch=z9hG4bK1\r\nCall-ID: 1\r\n"
         b"From: <sip:alice@a>;tag=1\r\nTo: <sip:b@b>\r\nCSeq: 1 INVITE\r\n\r\n"
     )
     alice, all_of_it = Trace(1, "alice", PAGE, caller="alice"), Trace(2, "all", PAGE)
-    for wanted, data in (([], invite), ([alice], invite), ([alice, all_of_it], BYE), ([], BYE)):
+    for wanted, data in (([], first), ([alice], first), ([alice, all_of_it], BYE), ([], BYE)):
         traces.write(encode(wanted))
         worker.internal_messages[InternalMessage.TRACES](b"")
         traffic.received([(0, PHONE.sockaddr, MOMENT_NS, data)])

@@ -191,9 +191,9 @@ def test_who_takes_a_dead_ones_place_does_not_wait_long(monkeypatch):
 
 
 def test_who_learns_keeps_so_many_datagrams_and_leaves_when_it_is_told_to():
-    waiting, orders = [b"x"] * (MOST_WAITING // 2), (None, None, WorkerCommand.LEAVE)
+    waiting, orders = [b"x"] * (MOST_WAITING // 2), (None, None, None, WorkerCommand.LEAVE)
     found = learnt(waiting.copy, (Lists(), Lists()), orders=orders)
-    assert found == ([], [(INBOX_FULL, MOST_WAITING // 2)]), "the third time"
+    assert found == ([], [(INBOX_FULL, MOST_WAITING // 2)] * 2), "from the third time on"
 
 
 @pytest.mark.parametrize(
@@ -322,9 +322,10 @@ def test_epoll_tells_of_a_neighbours_datagram_only_while_it_is_watched(pair):
 
         neighbours.attend(serves=True)  # nothing came since
         assert turn.neighbours
-        for alone, is_helping in ((50, True), (0, False)):  # phones register, then they call
-            counters.update({ALONE[0]: counters.get(ALONE[0]) + alone})
-            counters.update({each: counters.get(each) + 50 for each in (TURNS, RECEIVED_DATAGRAMS)})
+        # Phones register one by one, then all at once; then they call.
+        for turns, alone, is_helping in ((50, 50, True), (9, 50, False), (50, 0, False)):
+            for each, more in ((ALONE[0], alone), (TURNS, turns), (RECEIVED_DATAGRAMS, 50)):
+                counters[each] = counters.get(each) + more
             neighbours.attend(serves=True)
             assert bool(turn.neighbours) == is_helping
         neighbours.attend(serves=True)
@@ -430,11 +431,24 @@ def office_with(child: Child, folder: Path, **sections: Any) -> Iterator[Office]
 
 def test_a_phone_that_the_database_keeps_waiting_is_refused_in_time(child, tmp_path):
     storage = {"mode": "single-instance-sql-write-through", "wait_seconds": 0.1}
-    with office_with(child, tmp_path / "own", storage=storage) as office:
+    with office_with(child, tmp_path / "own", storage=storage, nat={"ping": 0}) as office:
         assert office.ask() == []
+        office.worker.worker.set_time(time.monotonic() + 2.0, time.time_ns() // 1_000_000)
+        assert office.worker.rest_s() == IDLE_SECONDS
         (answer,) = wait_for(lambda: office.ask(b"\r\n\r\n"))
     assert answer.status == 503
     assert answer.named(b"Retry-After")
+
+
+def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
+    push, storage = {"url": "http://127.0.0.1:1/"}, {"mode": "sql-only", "urls": ["sqlite:///x.db"]}
+    with office_with(child, tmp_path / "one", push=push) as office:
+        assert office.worker.worker.waker is not None
+    with office_with(child, tmp_path / "two", storage=storage, nat={"ping": 0}) as office:
+        worker = office.worker.worker
+        assert (worker.waker, worker.remote.expire in office.worker.loop.waits) == (None, True)
+        assert office.worker.rest_s() == IDLE_SECONDS
+        assert worker.registrar.table is not child.tables.location
 
 
 def test_a_reload_forgets_no_domain_of_the_database(child, tmp_path):

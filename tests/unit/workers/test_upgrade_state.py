@@ -6,6 +6,7 @@ import base64
 import json
 import os
 import sys
+from itertools import chain
 from types import SimpleNamespace
 from typing import Any
 
@@ -33,6 +34,7 @@ from workers.supervisor.upgrade_state import (
     SavedGeneration,
     UpgradeState,
 )
+from workers.version import VERSION
 
 
 def command(version: str = "1") -> Program:
@@ -136,16 +138,20 @@ def test_what_is_given_back_is_what_the_one_before_had_in_its_own_words():
             "counters": counters.NAMES,
             "settings": {"node": {"id": 1, "mood": "good"}, "further": {}},
             "events": {**came.events, "further": (os.eventfd(0),)},
+            "streams": {"16": 9},
             "children": (place(1, pid=7), place(2, role="further")),
         }
     )
     back = upgrade_state.returned(now, came, "version 2: too bad")
     assert (back.image, back.before, back.own) == (1, None, before)
-    same = ("counters", "settings", "events")
+    same = ("counters", "settings", "events", "streams")
     assert all(getattr(back, name) == getattr(came, name) for name in same)
     assert [(child.role, child.pid) for child in back.children] == [("control", 7)]
     lineage = ProgramHistory.of(back)
     assert (lineage.number, lineage.before, lineage.failed) == (1, None, "version 2: too bad")
+    assert (lineage.command, lineage.came) == (command(VERSION), back)
+    assert ProgramHistory.of(came).before == before
+    assert upgrade_state.returned(now, now, "").streams == {"16": 9}
 
 
 def test_a_program_is_found_where_links_led_when_it_was_started(tmp_path):
@@ -185,6 +191,30 @@ def test_the_next_program_is_loaded_as_one_among_others():
             os._exit(1)
     assert os.read(said, 99) == b"%d\n" % nice
     os.waitpid(pid, 0), os.close(write), os.close(said)
+
+
+@pytest.mark.parametrize("path", ["", "/opt/b"])
+def test_the_next_program_finds_all_and_who_stays_keeps_it_to_himself(path, monkeypatch):
+    def execve(executable: str, arguments: list[str], variables: dict[str, str]) -> None:
+        assert (arguments, variables.get("PYTHONPATH")) == ([executable, "-m", "x"], path or None)
+        assert (upgrade_state.read(variables), variables["NOTIFY_SOCKET"]) == (state, "@it")
+        assert all(map(os.get_inheritable, (int(variables[VARIABLE]), *fds)))
+        raise FileNotFoundError
+
+    state, ahead = form(nice=priority.usual()), []
+    fds = [*chain(*state.descriptors().values())]
+    monkeypatch.setenv("PYTHONPATH", "/opt/a")
+    monkeypatch.setattr(os, "execve", execve)
+    monkeypatch.setattr(priority, "raise_priority", lambda: ahead.append(True))
+    program = command().model_copy(update={"path": path})
+    with pytest.raises(FileNotFoundError):
+        upgrade_state.hand_over(program, state, {"NOTIFY_SOCKET": "@it"})
+    assert (any(map(os.get_inheritable, fds)), ahead) == (False, [True])
+    os.set_inheritable(state.lock, True)
+    variables = {VARIABLE: str(fd := upgrade_state.write(state))}
+    upgrade_state.accept(state, variables)
+    assert (variables, os.get_inheritable(state.lock)) == ({}, False)
+    assert not any(os.path.exists(f"/proc/self/fd/{each}") for each in (fd, *state.files.values()))
 
 
 def test_a_trial_says_its_version():
@@ -271,6 +301,8 @@ def test_processes_that_the_program_before_has_not_get_places_behind_its_own():
         ("tracer", 1, 4, 0),
     ]
     assert all(slot.ever_up for slot in family.slots), "who fails now is no reason to stop"
+    assert [slot.respawn_at for slot in family.slots] == [None, None, None, 0.0, 0.0]
+    assert family.slots[0].failures.maxlen == family.slots[-1].failures.maxlen
     (generation,) = family.generations
     assert ([slot.row for slot in generation.slots], generation.endpoints) == (
         [16],

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import os
+import select
 import socket
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
+from types import SimpleNamespace
 
 import pytest
 
 from loadtests.machine.ports import free_port
 from loadtests.phones.wire import register
+from proxy.constants import STREAM_LISTENERS, TCP
 from proxy.dialog.states import DialogState
 from proxy.limits import counters as ids
 from proxy.limits import measures
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
-from proxy.sip.address import Address
+from proxy.sip.address import Address, address_by
 from proxy.sip.message import Message, parse
 from proxy.sip.scanner import call_id_hash, hash_call_id
 from proxy.tracing.traces import PAGE, Trace, encode
@@ -128,6 +131,37 @@ def test_it_reads_its_sockets_from_the_order_on(office):
     assert office.counted(ids.RECEIVED_DATAGRAMS) == 1
     office.ask()
     assert office.worker.loop.waited_ns > 0, "in the kernel, until it was read"
+
+
+@pytest.mark.parametrize("is_told", [True, False])
+def test_it_serves_until_it_is_told_to_leave_or_its_supervisor_is_gone(office, is_told):
+    """Who is told sees to what has come by then; and it hears name servers, and helps others."""
+    worker, child, heard, serves = office.worker, office.child, [], []
+    phone = Address.parse(b"127.0.0.1", office.phone.getsockname()[1])
+    requests = [register(f"u{n}", phone.port, domain="example.com") for n in range(200)]
+
+    def wakings() -> Iterator[list[tuple[int, int]]]:
+        yield [(server, select.EPOLLIN), (server, select.EPOLLOUT)]
+        assert child.tables.slots.row(child.slot).heartbeat
+        for data in requests:
+            worker.loop.inbox.push(0, phone.sockaddr, 0, data)
+        worker.resolver.queries += 2
+        office.places.order(0, WorkerCommand.LEAVE)
+        os.eventfd_write(child.stop_fd, 1)
+        yield [(child.stop_fd if is_told else child.parent_fd, select.EPOLLIN)]
+
+    events, server = wakings(), 99_999
+    worker.watched_fds.add(server)
+    worker.resolver.process = lambda *how: heard.append(how)
+    worker.neighbours.attend = serves.append
+    worker.poller = SimpleNamespace(register=lambda *_: None, poll=lambda *_: next(events))
+    office.places.order(0, WorkerCommand.SERVE)
+    assert worker.serve() == 0
+    assert heard == [(server, True, False), (server, False, True)]
+    assert (serves[0], serves[-1]) == (True, not is_told)
+    found = child.tables.location.count, office.counted(ids.DNS_QUERIES)
+    assert found == ((200, 2) if is_told else (0, 0))
+    assert worker.lifecycle.bell.poll(0) == [] or not is_told, "else it would never sleep again"
 
 
 def test_it_hears_whatever_others_tell_a_worker(office):
@@ -281,8 +315,14 @@ def test_requests_of_as_many_bytes_still_go_by_udp(child, udp_bytes, limit):
     child.config = child.config.model_copy(update=update)
     child.streams = StreamTables.open(child.config)
     with ExitStack() as open:
-        large = Office(child, open).worker.worker.large_requests
+        worker = Office(child, open).worker
+        large, flows = worker.worker.large_requests, child.streams.flows.tables[0]
         assert (None if large is None else large.limit) == limit
+        flows.begin()
+        for data in (response(200).data, BYE):  # and what does not goes to the connections
+            worker.layer.send(data, address_by(SOMEWHERE, TCP), STREAM_LISTENERS)
+        worker.loop.flush()
+        assert len(child.streams.mailboxes[0].inbox.pop(9)) == 2
     child.streams.stop_listening()
 
 
