@@ -112,7 +112,7 @@ class HttpCommands(HttpEndpoint):
             try:
                 return await self._page(dict(said), method not in GET)
             except (OSError, TimeoutError) as error:
-                reason = f"There is no page now: {error or 'it took too long'}."
+                reason = f"There is no page now: {str(error) or 'it took too long'}."
                 raise HttpRefusal(HTTPStatus.INTERNAL_SERVER_ERROR, reason) from None
         if not body.strip():
             raise HttpRefusal(HTTPStatus.BAD_REQUEST)

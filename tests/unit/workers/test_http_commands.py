@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import re
+import signal
 import socket
 from typing import Any
 
@@ -13,6 +14,7 @@ import pytest
 from tests.unit.workers.test_health import ADDRESS, said_to
 from workers.control import http_endpoint
 from workers.control.commands import Commands
+from workers.control.connections import Stream
 from workers.control.forks import Forks
 from workers.control.http_commands import HttpCommands
 from workers.settings.control import ControlSettings
@@ -62,6 +64,9 @@ def test_only_who_knows_the_password_is_heard(child, monkeypatch, lines, first, 
     assert found == status
     assert (b"ran {}" in body or b"<!doctype" in body) == (status == 200)
     assert len(lines) == (status == 401 and said is not None)
+    if lines:
+        user = "" if said.islower() else "noc" if said[6:9] == "bm9" else "sipherd"
+        assert f"user={user}" in lines[0]
     assert not any("nigh" in line for line in lines), "a password is nobody's business"
 
 
@@ -132,3 +137,39 @@ def test_the_log_says_where_commands_are_served_and_why_not(child, lines):
         await endpoint.connections.finish(0.0)
 
     asyncio.run(play())
+
+
+def test_a_body_is_asked_for_and_may_come_in_pieces(child):
+    async def run(line: bytes) -> bytes:
+        return b"ran " + line
+
+    async def talk() -> bytes:
+        endpoint, loop = HttpCommands(child, ADDRESS, run, None, None), asyncio.get_running_loop()
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            theirs.setblocking(False)
+            talking = asyncio.create_task(endpoint.converse(Stream(ours)))
+            theirs.sendall(
+                b"POST /mi HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n"
+            )
+            going_on = await asyncio.wait_for(loop.sock_recv(theirs, 999), 20)
+            assert going_on.startswith(b"HTTP/1.1 100 ")
+            for piece in (b"{", b"}"):
+                theirs.sendall(piece)
+                await asyncio.sleep(0)
+            await talking
+            return theirs.recv(999)
+
+    answer = asyncio.run(talk())
+    assert re.fullmatch(rb"(?s)HTTP/1.1 200 OK\r\nContent-Type: application/json.*ran {}", answer)
+
+
+def test_a_button_leads_back_and_a_page_that_fails_says_so(child, monkeypatch):
+    endpoint = HttpCommands(child, ADDRESS, None, Commands(child), Forks(child))
+    pressed = asyncio.run(endpoint.answer(b"/", b"q=%C3%A4+b"))
+    assert (pressed.status, pressed.headers) == (303, (("Location", "/?q=%C3%A4+b"),))
+    monkeypatch.setattr("workers.control.page.Page.render", lambda *_: 1 / 0)
+    assert asked(child, "GET /", {}) == (500, b"There is no page now: its process has died.\n")
+    monkeypatch.setattr("workers.control.page.Page.render", lambda *_: signal.pause())
+    monkeypatch.setattr("workers.control.forks.LONGEST_S", 0.0)
+    assert asked(child, "GET /", {}) == (500, b"There is no page now: it took too long.\n")
