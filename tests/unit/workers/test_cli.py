@@ -13,7 +13,7 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, redirect_stdout
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -21,15 +21,18 @@ from typing import Any
 import pytest
 import zmq
 
-from proxy.errors import ExitStatus
+from proxy.errors import ConfigError, ExitStatus, SipherdError
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.layout import NOBODY
 from proxy.shm.location_table import LocationTable
 from tests.recorded import recorded, sections
 from tests.unit.streams.pki import certificate
-from workers import cli, command_line
+from workers import cli, command_line, quick_commands
+from workers.control import client
+from workers.control.client import ask
 from workers.quick_commands import paragraphs, parse_params
 from workers.settings.cluster import read_secret_key
+from workers.supervisor.upgrade_environment import VARIABLE
 from workers.version import FOLDER, VERSION
 
 SHELL = Path(__file__).parent / "shell.txt"
@@ -77,10 +80,13 @@ class Shell:
         self.told: list[str] = []
         monkeypatch.chdir(folder)
         monkeypatch.setattr("workers.supervisor.sockets.is_here", lambda host: host == "127.0.0.1")
-        monkeypatch.setattr(command_line, "_tell_server", self.tell)
+        monkeypatch.setattr(client, "ask", self.tell)
 
-    def tell(self, _: Path, method: str, params: dict[str, str]) -> None:
-        self.told.append(f"-> {method} {' '.join(params.values())}")
+    def tell(self, folder: Path, method: str, params: dict[str, str]) -> Any:
+        if params:
+            self.told.append(f"-> {method} {' '.join(params.values())}")
+            assert folder == self.folder / "var"
+        return ask(folder, method, params)
 
     def played(self, text: str) -> Iterator[str]:
         """What is typed, with the answers."""
@@ -190,6 +196,64 @@ def test_help_at_a_terminal():
         "        the server runs the server runs",
     ]
     assert next(iter(paragraphs(texts, 3))) == "ps      List the processes."
+    assert [*paragraphs({"a": "x" * 50}, 40)] == ["a  " + "x" * 50], "a name stays whole"
+
+
+PHONE = {"Contact": "sip:a@192.0.2.1", "Expires": 3, "User-agent": "Zoë " * 20}
+DUMP = {"Domains": [{"AORs": [{"AOR": "a", "Contacts": [PHONE]}]}]}
+
+
+@pytest.mark.parametrize(("columns", "width"), [(70, 70), (0, 80)])
+def test_a_terminal_gets_lines_of_its_width(columns, width, tmp_path, capsys, monkeypatch):
+    def said(method: str, **answer: Any) -> Any:
+        monkeypatch.setattr("workers.control.client.ask", lambda *_: answer)
+        return called(capsys, monkeypatch, "ctl", "-c", str(tmp_path / "s.toml"), method)
+
+    (tmp_path / "s.toml").touch()
+    monkeypatch.setattr(os, "isatty", lambda fd: fd == 2)
+    error = {"message": "Not found.", "data": "Ask anew."}
+    assert said("ps", error=error) == (1, "", "sipherd: Not found. Ask anew.\n")
+    monkeypatch.setattr(os, "isatty", lambda fd: fd == 1)
+    monkeypatch.setattr(os, "get_terminal_size", lambda _: os.terminal_size((columns, 24)))
+    listed = {"there": 1, "Phones": [PHONE]}
+    for method, result in (("ul_dump", DUMP), ("usrloc:dump", DUMP), ("phone_list", listed)):
+        last = said(method, result=result)[1].splitlines()[-1]
+        assert (len(last), last[-2:]) == (width, "..")
+    assert width - 9 < max(map(len, said("help")[1].splitlines())) <= width
+
+
+@pytest.mark.parametrize(("encoding", "shown"), [("utf-8", "ë"), ("ascii", "\\u00eb")])
+def test_json_is_as_readable_as_the_output_allows(encoding, shown, tmp_path, capsys, monkeypatch):
+    (tmp_path / "s.toml").touch()
+    answers = [{"result": ["ë\x9b"]}, {"error": {"message": "ë\x9b"}}]
+    monkeypatch.setattr("workers.control.client.ask", lambda *_: answers.pop())
+    with redirect_stdout(io.TextIOWrapper(io.BytesIO(), encoding)) as out:
+        assert [quick_commands.ctl(tmp_path / "s.toml", "ps", []) for _ in "12"] == [1, 0]
+    assert out.detach().getvalue().decode() == f'[\n  "{shown}\\u009b"\n]\n'
+    assert capsys.readouterr().err == f'{{"error": {{"message": "{shown}\\u009b"}}}}\n'
+
+
+@pytest.mark.parametrize(
+    ("error", "reason"),
+    [
+        (ConfigError(["One.", "Two."]), "One. Two."),
+        (SipherdError("no room"), "no room"),
+        (BrokenPipeError(), "nobody reads its output"),
+        (OSError(24, "Too many"), "[Errno 24] Too many"),
+        (MemoryError(), "the system gives no memory"),
+        (KeyError(3), "KeyError(3)"),
+    ],
+)
+def test_a_program_that_fails_to_take_over_lets_the_old_one_go_on(error, reason, monkeypatch):
+    def fail(_: list[str]) -> None:
+        raise error
+
+    monkeypatch.setattr(cli, "run_command", fail)
+    monkeypatch.setattr("workers.start.give_back", sys.exit)
+    monkeypatch.setenv(VARIABLE, "9")
+    with pytest.raises(SystemExit) as ended:
+        cli.main()
+    assert ended.value.code == reason
 
 
 @pytest.mark.parametrize(

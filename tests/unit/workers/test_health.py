@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import json
 import os
 import re
+import signal
 import socket
 import time
 import tomllib
 from collections.abc import Iterator
+from contextlib import redirect_stdout
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -27,10 +30,11 @@ from proxy.limits.source import source_of
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
 from tests.unit.workers.test_cli import called
 from tests.unit.workers.test_live_settings import with_one
+from workers import quick_commands
 from workers.child import Child
 from workers.clocks import wall_ms
 from workers.control import health, metrics
-from workers.control.client import ask
+from workers.control.client import NoAnswer, NotRunning, ask
 from workers.control.commands import Commands
 from workers.control.commands.command import CommandError
 from workers.control.connections import Stream
@@ -40,12 +44,15 @@ from workers.control.http_endpoint import PENALTIES
 from workers.control.metrics import MetricsEndpoint, NodeMetrics, metric_name
 from workers.control.reload import reload
 from workers.control.statistics import DERIVED, Statistics, private_memory
+from workers.control.stop import stop
 from workers.log_levels import FIRST_WORKER_ROW as ROW_OF_THE_FIRST
 from workers.log_levels import LogLevels
 from workers.logs import Log
+from workers.reload_outcome import ReloadOutcome
 from workers.revision import RevisionBoard
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
+from workers.tables.folder import LOCK, lock_folder
 from workers.tables.shared_files import open_tables
 
 NOW = 5_000_000  # monotonic milliseconds
@@ -207,6 +214,96 @@ def test_the_server_of_another_user_is_not_asked(tmp_path):
     finally:
         os.seteuid(user)
         tmp_path.chmod(0o700)
+
+
+class Waiter:
+    """Who asks the server of this process from outside; `then` is what happens while he sleeps."""
+
+    def __init__(self, child: Child, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.folder, self.slept, self.signals = child.config.node.runtime_dir, 0, []
+        self.lock, self.then = lock_folder(self.folder), {}
+        monkeypatch.setattr(time, "sleep", self.sleep)
+        monkeypatch.setattr(time, "monotonic", lambda: self.slept / 8)
+        monkeypatch.setattr(health, "monotonic_ms", lambda: NOW)
+        monkeypatch.setattr(os, "kill", lambda *given: self.signals.append((self.slept, *given)))
+
+    def sleep(self, _: float) -> None:
+        self.slept += 1
+        assert self.slept < 99
+        self.then.get(self.slept, lambda: None)()
+
+    def end(self) -> None:
+        fcntl.flock(self.lock, fcntl.LOCK_UN)
+
+
+@pytest.fixture
+def waiter(child: Child, pages: Pages, monkeypatch: pytest.MonkeyPatch) -> Iterator[Waiter]:
+    yield (made := Waiter(child, monkeypatch))
+    os.close(made.lock)
+
+
+@pytest.mark.parametrize(
+    ("state", "signals"),
+    [
+        ("serves", [(0, signal.SIGTERM), (3, signal.SIGKILL)]),
+        ("stops", [(3, signal.SIGKILL)]),
+        ("frozen", [(at, signal.SIGKILL) for at in range(4)]),
+    ],
+)
+def test_a_server_is_asked_to_stop_once_and_killed_if_it_does_not(waiter, pages, state, signals):
+    if state == "stops":
+        pages.places.stop()
+    for place in (0, 1) if state == "frozen" else ():
+        pages.slots.beat(FIRST_WORKER_ROW + place, 1)
+    if state != "frozen":  # for a moment the file names nobody
+        write = (waiter.folder / LOCK).write_text
+        waiter.then = {1: partial(write, ""), 2: partial(write, str(os.getpid()))}
+    waiter.then[4] = waiter.end
+    stop(waiter.folder, 0.3)
+    assert waiter.signals == [(at, os.getpid(), number) for at, number in signals]
+
+
+def test_who_reloads_waits_for_a_reload_that_began_after_he_asked(waiter, child):
+    page = child.tables.reloads
+    ReloadOutcome(5, 4).write(page)  # one is under way
+    waiter.then[1] = partial(ReloadOutcome(6, 5, 8).write, page)
+    waiter.then[2] = partial(ReloadOutcome(6, 6, 9).write, page)
+    assert reload(waiter.folder).edition == 9
+    assert waiter.signals == [(0, os.getpid(), signal.SIGHUP)]
+    with pytest.raises(NoAnswer, match="has not answered for 2 s"):
+        reload(waiter.folder, 2.0)
+    assert waiter.slept == 2 + 16
+    waiter.then[19] = waiter.end
+    with pytest.raises(NotRunning, match="the server has ended"):
+        reload(waiter.folder)
+
+
+def test_who_asks_waits_for_a_server_that_starts_but_not_for_ever(waiter):
+    descriptors = {*os.listdir("/proc/self/fd")}
+    for timeout_s, until_s in ((1.0, 1), (60.0, 1 + 10)):
+        with pytest.raises(NotRunning):
+            ask(waiter.folder, "ps", [], timeout_s)
+        assert time.monotonic() == until_s
+    assert {*os.listdir("/proc/self/fd")} <= descriptors
+
+
+def test_who_watches_hears_of_changes_but_not_of_a_moment(waiter, pages):
+    def beat(at: int) -> None:
+        pages.slots.beat(FIRST_WORKER_ROW, at)
+
+    assert (health.look(waiter.folder).why, waiter.slept) == ("serving", 0)
+    (file := waiter.folder / "s.toml").write_text('node.runtime_dir = "."')
+    waiter.then = {1: partial(beat, 1), 7: partial(beat, NOW), 9: pages.places.stop}
+    waiter.then[40] = lambda: 1 / 0  # ends it
+    with open(waiter.folder / "heard", "w") as heard, redirect_stdout(heard):
+        assert quick_commands.pid(file) == 0
+        with pytest.raises(ZeroDivisionError):
+            quick_commands.health(file, watch=True)
+        said = (waiter.folder / "heard").read_text()
+    assert said == f"{os.getpid()}\n0 serving\n1 not serving: the server stops\n"
+    began = waiter.slept
+    assert health.look(waiter.folder).status is HealthStatus.NOT_SERVING
+    assert waiter.slept - began == 8, "a second, on a machine that is too busy for all looks"
 
 
 # -- Metrics for Prometheus: what is exported, and what a scraper or a stranger is answered -------
@@ -384,6 +481,7 @@ PROC = """\
   sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid inode drops
  123: 0100007F:13C4 00000000:0000 07 00000000:00000000 00:00000000 00000000 0 0 25 2 0 17
  124: 0100007F:13C4 00000000:0000 07 00000000:00000000 00:00000000 00000000 0 0 26 2 0 5
+ 125: 0200007F:13C4 00000000:0000 07 00000000:00000000 00:00000000 00000000 0 0 27 2 0 9
 garbage
 """
 

@@ -18,6 +18,8 @@ CONTACTS = [{"Contact": "sip:a@b", "Expires": 3}, {"Contact": "sip:alice@b", "Ex
         ({}, ["none"]),
         (["ps", "which"], ["ps", "which"]),
         ({"up": True, "since": None, "why": ""}, ["up     yes", "since  -", "why    -"]),
+        ({"up": False, "by": ["a", True]}, ["up  no", "by  a, yes"]),
+        ([{"a": 1}, {"bb": 2.5}], ["a   bb", "1    -", "-  2.5"]),
         ([{"Expires": 7}, {"Expires": "never"}], ["Expires", "7", "never"]),
         ({"a": [[1]], "b": [[2]]}, ["a:", "    1", "b:", "    2"]),
         (
@@ -59,6 +61,8 @@ def test_the_longest_columns_are_cut_where_a_line_has_no_room():
     assert lines[2:] == ["sip:alice@b     3600", "sip:b@ccc..        7"]
     both = list(lines_of(fitted([{"Caller": 30 * "x", "Callee": 30 * "y"}], 21)))
     assert both[1:] == ["xxxxxxx..  yyyyyyyy.."], "no more than has to be"
+    three = fitted([dict.fromkeys("abc", "x" * 9)], 19)
+    assert (three, fitted(three, 5)) == ([dict.fromkeys("abc", "xxx..")], three), "or can be"
     assert fitted([], 20) == []
 
 
