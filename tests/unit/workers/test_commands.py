@@ -6,6 +6,7 @@ import asyncio
 import os
 import re
 import signal
+import socket
 from mmap import mmap
 from typing import Any
 
@@ -168,7 +169,8 @@ status_report:status
 
 
 def test_commands_have_the_names_of_opensips_4_as_well(commands):
-    assert set(OF_OPENSIPS_4.split()) <= set(commands.call("which", []))
+    names = commands.call("which", [])
+    assert (set(OF_OPENSIPS_4.split()) <= set(names), names) == (True, sorted(names))
 
 
 def test_a_process_that_begins_later_logs_as_much_as_the_others(commands, child):
@@ -314,6 +316,44 @@ def test_a_fork_that_dies_says_nothing_wrong(child):
     endpoint.commands._commands["die"] = lambda: os.kill(os.getpid(), signal.SIGKILL)
     answer = orjson.loads(answered(endpoint, asking("die", 1)))
     assert (answer["id"], answer["error"]["code"]) == (1, -32_603)
+
+
+def test_a_fork_gives_way_to_others_and_leaves_nothing_behind(child, lines, monkeypatch):
+    endpoint, descriptors = ControlEndpoint(child), os.listdir("/proc/self/fd")
+    endpoint.commands._commands |= {
+        "who": lambda: [os.getpid(), os.nice(0)],
+        "hang": lambda: signal.pause(),
+    }
+    pid, niceness = orjson.loads(answered(endpoint, asking("who", 1)))["result"]
+    assert niceness == min(19, os.nice(0) + 5)
+    with pytest.raises(ChildProcessError):
+        os.waitpid(pid, os.WNOHANG)
+    monkeypatch.setattr("workers.control.forks.LONGEST_S", 0.0)
+    error = orjson.loads(answered(endpoint, asking("hang", 1)))["error"]
+    assert error["message"] == "Internal error: it has taken too long"
+    assert re.search("command failed asked=.*hang.* error=.*too long", lines[-1])
+    assert {*os.listdir("/proc/self/fd")} <= {*descriptors}
+
+
+def test_who_has_asked_when_the_process_is_to_end_is_answered(child, monkeypatch):
+    path = child.config.node.runtime_dir / "control.sock"
+    path.touch()  # of one that was killed
+    child.stop_fd, child.parent_fd, mask = os.eventfd(0), os.eventfd(0), os.umask(0o22)
+
+    def beat(_: Child) -> None:
+        assert (path.stat().st_mode & 0o777, os.umask(mask)) == (0o660, 0o22)
+        client.connect(str(path))
+        client.sendall(asking("ul_dump", 5))
+        os.eventfd_write(child.parent_fd, 1)
+        monkeypatch.setattr(Child, "beat", lambda _: None)
+
+    monkeypatch.setattr(Child, "beat", beat)
+    monkeypatch.setattr(control, "LAST_ANSWERS_S", 60.0)
+    with socket.socket(socket.AF_UNIX) as client:
+        assert control.run(child) == 0
+        assert orjson.loads(client.recv(999, socket.MSG_DONTWAIT))["id"] == 5
+    assert not path.exists()
+    os.close(child.stop_fd), os.close(child.parent_fd)
 
 
 def test_a_full_table_is_said_and_counted(child):

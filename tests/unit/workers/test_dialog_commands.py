@@ -173,7 +173,7 @@ def test_who_is_moved_makes_an_offer_if_the_file_says_so(child, renegotiates):
     assert desk.ask("b2b_bridge", **given) == "OK"
     plan = Plan.decode(desk.record(b"anna").plan)
     assert (plan.asks, plan.music) == (int(renegotiates), music.encode())
-    parties = {"entity1": "a,sip:a@example.com", "entity2": "b,sip:b@example.com,Ben"}
+    parties = {"entity1": "a,sip:a@example.com", "entity2": "b,sip:b@example.com, Ben"}
     assert desk.ask("b2b_trigger_scenario", scenario_id="desk", **parties) == "OK"
     (call,) = (each for each in desk.ask("dlg_list")["Dialogs"] if "b2b" in each["callid"])
     key = key_of(call["callid"].encode(), call["caller_tag"].encode())
@@ -217,3 +217,21 @@ def test_steps_of_a_call_are_in_the_log_at_level_debug(child, lines):
     assert "id=7.10.1" in told[0]
     assert "callid=call-anna from_tag=tag-anna to_tag=bob old_state=4 new_state=5" in told[0]
     assert desk.record(b"anna").state == DialogState.DELETED
+
+
+def test_who_ends_many_calls_gives_a_sign_of_life_after_each(desk, monkeypatch):
+    for name in ("anna", "ben", "carl"):
+        desk.ask("dlg_set_profile", dlg_id=f"call-{name}", profile="all")
+    ended = []
+    monkeypatch.setattr(Child, "beat", lambda _: ended.append(len(desk.internal_messages())))
+    assert desk.ask("profile_end_dlgs", profile="all") == "OK"
+    assert (ended[0], ended[-3:]) == (0, [1, 1, 1]), "and while it looks for them"
+
+
+def test_what_has_no_room_in_a_call_is_refused_and_changes_nothing(desk):
+    long = "x" * 70_000
+    variable = {"dlg_val_name": "a", "dlg_val_value": long, "DID": "call-anna"}
+    assert desk.refused("dlg_push_var", **variable) == (-32_602, "No room for the variable")
+    headers = {"dialog_id": "call-anna", "extra_hdrs": f"X: {long}"}
+    assert desk.refused("dlg_end_dlg", **headers) == (-32_602, "No room for the headers")
+    assert (desk.record(b"anna").flags & at.END_WANTED, desk.internal_messages()) == (0, [])

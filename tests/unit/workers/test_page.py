@@ -13,9 +13,10 @@ from proxy.gateways import health
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.shm.history import Event, EventKind
+from tests.unit.workers.test_live_settings import with_one
 from workers.control.commands import Commands
 from workers.control.health import Health, HealthStatus
-from workers.control.markup import GAP_S, path_of
+from workers.control.markup import GAP_S, curves, path_of
 from workers.control.numbers import digits_of, is_meant
 from workers.control.page import Page
 from workers.day_samples import DAY_S, STEP_S, samples_in
@@ -120,6 +121,55 @@ def test_text_of_others_is_no_markup(field, child, keeper):
         assert "<i>" not in page(child, gateway=about)
 
 
+def test_a_number_with_its_country_finds_the_past_of_one_without(child, keeper):
+    keeper.keep(CALL._replace(who=b"030555100@example.com", other=b"040555100@x", code=486))
+    (found,) = Commands(child).call("history", ["+49 30 555100"])["events"]
+    assert found["event"] == "called 040555100@x: ended with 486"
+
+
+def test_failures_of_one_cause_are_one_line_and_the_last_comes_first(child, keeper, monkeypatch):
+    call = CALL._replace(code=403, refuser=refusers.POLICY, phrase=b"No")
+    login = call._replace(kind=EventKind.REFUSED, other=b"")
+    others = {"code": 404, "refuser": refusers.PHONE, "phrase": b"Never"}
+    events = [call._replace(**{name: value}) for name, value in others.items()]
+    events += [call, login, login._replace(who=BOB), call._replace(who=BOB, other=ALICE)]
+    for number, event in enumerate(events):
+        keeper.keep(event._replace(at_ms=CALL.at_ms + number, call_id=b"%d" % number))
+
+    def told() -> list[str]:
+        return [
+            words(f"<body>{row}")
+            for row in re.findall("<tr class=bad>.*?<td>.*?<td>(.*?)(?=<tr|</table)", page(child))
+        ]
+
+    alice, bob, source = ALICE.decode(), BOB.decode(), CALL.source.decode()
+    assert told() == [
+        f'{bob} called {alice} : refused here: 403 "No" (1 more like it)',
+        f'{bob} : registration refused here: 403 "No", from {source}',
+        f'{alice} : registration refused here: 403 "No", from {source}',
+        f'{alice} called {bob} : refused here: 403 "Never"',
+        f'{alice} called {bob} : the phone called says 403 "No"',
+        f'{alice} called {bob} : refused here: 404 "No"',
+    ]
+    monkeypatch.setattr("workers.control.page.FAILURES", 2)
+    assert len(told()) == 2
+
+
+def test_a_gateway_is_blamed_for_an_hour_and_with_its_last_words(child, keeper):
+    for number, (minutes, code) in enumerate(((61, 500), (59, 501), (58, 502), (57, 503))):
+        assert "All is well." in page(child)
+        call = CALL._replace(at_ms=(NOW - 60 * minutes) * 1_000, call_id=b"%d" % number, **NORTH)
+        keeper.keep(call._replace(code=code, gateways=b"south north"))
+    found = words(page(child))
+    assert "Gateway north refused the last 3 calls: 503. Gateway south refused the last 3" in found
+
+
+def test_without_changes_there_are_no_buttons(child):
+    assert "Switch off" in page(child, gateway="north")
+    child.config = with_one(child.config, "control", "changes", False)
+    assert not re.search("<form method|Switch|End", page(child) + page(child, gateway="north"))
+
+
 def test_failures_of_the_last_day(child, keeper):
     for hours in (23, 25):
         at_ms = (NOW - 3_600 * hours) * 1_000
@@ -195,6 +245,11 @@ def test_a_day_is_three_curves(child, keeper):
         "M0.0 39.0L0.0 39.0M143.0 20.5L144.0 20.5L147.0 2.0M149.0 39.0L150.0 39.0"
     )
     assert "Failures 432 in 24 hours" in words(found)
+    samples = [[now - DAY_S - 1, 9, 9, 9], [now - DAY_S, 1_200, 2, 3], [now, 5, 8, 4]]
+    drawn = curves([*samples, [now + 1, 9, 9, 9]], now)
+    told = "Calls 5 now, at most 1,200 Phones 8 now, at most 8 Failures 7 in 24 hours"
+    assert words(f"<body>{drawn}") == told
+    assert path_of([(0, 2), (DAY_S, 8)], 8) in drawn
     path.write_text("[[1, 2, 3], [1, 2, 3, 4, 5]]")
     assert samples_in(path) == [[1, 2, 3, 4]], "of an older and a newer version"
     path.write_text('{"no": "samples"}')

@@ -28,6 +28,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from proxy.constants import TCP, TLS
 from proxy.dialog.decoded import DialogRecord, Leg, encode
 from proxy.dialog.joint import Parked
+from proxy.dialog.opensips_part import KEPT
 from proxy.dialog.record import key_of, units_of
 from proxy.dialog.refusers import PASSWORD
 from proxy.dialog.states import DialogState
@@ -208,6 +209,9 @@ def make_calls(child: Child) -> None:
         listener = b"192.0.2.10:5061;transport=tls"
         callee = Leg(b"bob", b"sip:b@192.0.2.2", b"<sip:p;lr>", listener, state, 0, 5, 2)
         record.callees = [callee]
+        if name == b"ben":  # two of his callee's phones have rung
+            record.callees += [Leg(b"desk", b"sip:d@192.0.2.2", b"", b"", DialogState.EARLY, 0, 9)]
+            callee.sdp, record.variables = b"v=1", {KEPT: b"of OpenSIPS"}
         if name == b"dora":
             record.hidden_account = b"4930777@example.com"
         if name == b"carl":
@@ -256,7 +260,10 @@ def make_users(child: Child) -> None:
     record = subscriber.pack((None, ha1s_of(b"alice", b"example.com", b"x")[1], None))
     answers.keep(b"sexample.com\0alice", FOUND, record, NOW - 5)
     answers.keep(b"aexample.com\0sales", FOUND, b"alice\0example.com", NOW)
-    answers.keep(b"sexample.com\0nobody", ABSENT, b"", NOW)
+    for key in (b"sexample.com\0nobody", b"aexample.com\0nobody"):
+        answers.keep(key, ABSENT, b"", NOW)
+    for user in (b"ben", b"carl"):
+        answers.keep(b"uexample.com\0" + user, FOUND, b"", NOW)
     tables.nonces.use(7, NOW * 1_000, 1, 1, NOW)
     addresses = [
         [b"1", b"192.0.2.9", b"32", b"5060", b"udp", None, b"trunk"],
@@ -266,7 +273,7 @@ def make_users(child: Child) -> None:
         [b"2", b"no address", b"24", b"0", b"any", None, None],
     ]
     for number, rows in (
-        (DOMAINS, [[b"a.example", b"x=1", b"1"], [b"b.example", None, b"0"]]),
+        (DOMAINS, [[b"a.example", b"x=1", b"1"], [b"b.example", None, b"0"], [None] * 3]),
         (ADDRESSES, addresses),
         (DIALPLAN, [[b"1", b"0", b"1", b"^0", b"0", b"^0(.*)", rb"+49\1", None, b"0", b"de"]]),
     ):
@@ -386,6 +393,15 @@ def fill(child: Child) -> None:
     child.clusterer = Clusterer(tables.cluster_status)
 
 
+def fall_silent(child: Child, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The others hang, and a second passes with each sign of life that a command gives."""
+    passed: list[None] = []
+    monkeypatch.setattr(Child, "beat", lambda _: passed.append(None))
+    monkeypatch.setattr(time, "monotonic", lambda: len(passed))
+    monkeypatch.setattr(time, "time", lambda: NOW + len(passed))
+    child.clusterer.put = lambda _: True
+
+
 # -- what is read of an answer ---------------------------------------------------------------------
 
 
@@ -418,6 +434,7 @@ def figures(child: Child, group: str) -> str:
 
 PAGE: tuple[tuple[str, Any], ...] = (
     (r"<svg.*?</svg>|(?s:<pre>.*?</pre>)", ""),
+    (r"(?<=<td class='way bad')([^>]*>)", r"\1!"),
     (
         r'<a[^>]*href="/\?q=([^"]*)">([^<]*)</a>',
         lambda found: f"[{found[2]}{f' {found[1]}' * (unquote(found[1]) != found[2])}]",
@@ -514,6 +531,8 @@ def test_the_whole_answer(
         if "too much" in title:
             monkeypatch.setattr(Mailbox, "put", lambda *_: False)
             child.clusterer.put = lambda _: False
+        if "nobody answers" in title:
+            fall_silent(child, monkeypatch)
         [*heard(child, child.tables.changes.head)]
     found = "\n".join(played(child, text)).strip("\n")
     if others is not None:
