@@ -200,7 +200,21 @@ def test_packages_that_are_missing_are_all_named():
     [
         ("[workers]\nudp = 65", "2: [workers] udp must be at most 64, not 65"),
         ("workers = 3", "1: [workers] is a section: write [workers] on a line of its own"),
-        ("path = 3", "1: unknown setting path"),
+        ("\npath = 3", "2: unknown setting path"),
+        ("\n[node]\ndomains = [", "3: this is not TOML: Invalid value"),
+        (
+            "[node]\nid = 1\nid = 2\n",
+            "3: this is not TOML: Cannot overwrite a value; the setting stands there twice",
+        ),
+        ("[node]\ndomains = 'a'", '2: [node] domains must be a list in [ ], not "a"'),
+        (
+            "[node]\nsite = '''\n[workers]\nudp'''\ndomains = [\n'a', # ]\n]\n\"id\" = 0",
+            "8: [node] id must be at least 1, not 0",
+        ),
+        (
+            "[ratelimit]\npipes = [{ name = 'a', limit = 1, limt = 1 }]",
+            "2: unknown setting [ratelimit] pipes.limt: perhaps limit",
+        ),
         ("[cluster]\npeers = 5", "2: [cluster] peers must be a table in { }, not 5"),
         (
             '[gateways]\nnorth = "sip:192.0.2.1"',
@@ -285,7 +299,12 @@ def test_one_mistake(tmp_path, text, sentence):
 
 
 def test_a_secret_is_never_shown(tmp_path):
-    for text in ("[node]\nsecret = '{}'", "[webhook]\nurl = 'ftp://a:{}@h'"):
+    texts = (
+        "[node]\nsecret = '{}'",
+        "[webhook]\nurl = 'ftp://a:{}@h'",
+        "control.password = ['{}']",
+    )
+    for text in (*texts, "[control]\npassword = '{}'\nusername = 'a:b'"):
         assert "hunter2" not in " ".join(mistakes(tmp_path, text.format("hunter2")))
 
 

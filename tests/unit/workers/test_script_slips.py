@@ -48,6 +48,8 @@ TIMED = "from proxy.routing.server import every\n" + "\n".join(
         ("def on_request(request): pass", "has no `async def on_request(request)`"),
         ("on_reply = 5", "on_reply is no function"),
         ("async def on_reply(request, reply): pass", "on_reply must be a plain `def`"),
+        ("def find_password(server, name, realm): pass", "find_password is no `async def`"),
+        ("1 / 0", "running the routing script failed: ZeroDivisionError("),
         (f"{TIMED}\nlast = every(5)(on_request)", f"more than {SCRIPT_TIMERS} functions have @ev"),
         (TIMED, ""),
     ],
@@ -76,6 +78,14 @@ def test_a_script_that_no_worker_can_use(text, told, tmp_path):
         (
             "async def on_request(r): pass\ndef on_reply(reply): pass",
             ["2: it has to be on_reply(request, reply)."],
+        ),
+        (
+            "async def on_request(r): pass\nasync def find_password(server, name): pass",
+            ["2: it has to be find_password(server, name, realm)."],
+        ),
+        (
+            "async def on_request(r): pass\ndef ask(r):\n    _ = [prnt for _ in r]",
+            ["3: prnt is not defined: perhaps print."],
         ),
     ],
 )
@@ -145,6 +155,17 @@ async def on_request(request):
         ("for row in request.sql_query('SELECT 1'):\n        return", "request.sql_query"),
         ("rows = request.sql_query('SELECT 1')\n    return rows[0]", "request.sql_query"),
         ("asyncio.sleep(1)", "asyncio.sleep"),
+        *(
+            (text.format("is_allowed(request)"), "is_allowed")
+            for text in (
+                *("print(1 if {} else 2)", "print({} or 1)", "print({} + 1)", "print(f'{{{}}}')"),
+                *("while {}: pass", "assert {}", "match {}:\n        case _: pass"),
+                *("print([each for each in {}])", "{} if request.is_from_us else None"),
+                "(user := {})",
+            )
+        ),
+        ("request.send_request('OPTIONS', 'sip:a').status", "request.send_request"),
+        ("await guard.knows(request)\n    way = request.relay()\n    way.status", "request.relay"),
         ("async def later():\n        return 1\n    later()", "later"),
         ("user: object = request.authorize()\n    return user.name", "request.authorize"),
     ],
@@ -180,7 +201,9 @@ def refuse(file: Path) -> None:
         "asked = request.is_from_us and request.authorize()\n    if asked:\n        await asked",
         "await way_out(request)",
         "if await guard.admits(request):\n        request.save()",
-        "is_allowed(request).close()",
+        "is_allowed(request).close(), is_allowed(request).send(None), {}[is_allowed(request)]",
+        "request.send_request('OPTIONS', 'sip:a')\n    request.sql_execute('DELETE FROM x')",
+        "def ask():\n        return [is_allowed(request)]\n    ask()",
         "import time\n    time.sleep(0)",
         "async def pages():\n        yield 1\n    async for each in pages():\n        print(each)",
         "is_allowed = print\n    is_allowed(request)",
@@ -207,13 +230,21 @@ def test_what_functions_hand_on_to_each_other(tmp_path):
         "@lru_cache(5)\ndef of_another(request, user: str):\n    return request.upper()\n"
         "class Guard:\n    async def admits(self, request):\n        self.knows(request)\n"
         "    async def knows(self, request):\n        Guard.waits(request)\n"
-        "    @staticmethod\n    async def waits(request):\n        pass\n",
+        "    @staticmethod\n    async def waits(request):\n        pass\n"
+        "    def looks(self, user, asked, /):\n        asked.qq, user.x, third(user, by=asked)\n"
+        "def third(user, *, by):\n    by.two, user.x, request_of(*user, by)\n"
+        "def request_of(user, asked):\n    return asked.x\n"
+        "def fourth(*, asked: 'Request'):\n    guard.looks(1, asked)\n    asked.sleep(1)\n"
+        "guard = Guard()\n",
     )
     nobody = "nobody awaits {0}(): write `await {0}(...)`."
     assert slips(file) == [
         "7: a request has no `lokup`: perhaps lookup.",
         f"13: {nobody.format('self.knows')}",
         f"15: {nobody.format('Guard.waits')}",
+        "20: a request has no `qq`.",
+        "22: a request has no `two`.",
+        f"27: {nobody.format('asked.sleep')[:-1]} in an `async def`.",
     ]
 
 
@@ -222,19 +253,29 @@ def test_modules_that_the_script_imports(tmp_path, monkeypatch):
     module, file = tmp_path / "house_rules.py", tmp_path / "policy.py"
     module.write_text(
         "async def is_paid(request):\n    return request.authorize() is not None\n"
-        "def is_late(request):\n    return request.methods == 'INVITE'\n"
+        "def is_late(request):\n    return request.methods, request.method == b'BYE'\n"
+        "from house_limits import is_full\ndef on_reply(one, other):\n    one.x\n"
+    )
+    (deeper := tmp_path / "house_limits.py").write_text(
+        "def is_full(request):\n    request.save(1), request.count('x')\n"
     )
     file.write_text(
         "import house_rules\nfrom house_rules import is_paid\n"
         "async def on_request(request):\n    if is_paid(request):\n        request.save()\n"
         "    house_rules.is_paid(request)\n    house_rules.is_late(request)\n"
+        "    house_rules.is_full(request)\n"
     )
     try:
-        told = [each for each in slips(file) if "methods" not in each]
+        told = slips(file, Config(), doubts=True)
     finally:
-        del sys.modules["house_rules"]
+        del sys.modules["house_rules"], sys.modules["house_limits"]
     assert told == [
+        f"{deeper}:2: `save` gets too many positional arguments.",
+        f"{deeper}:2: count(): [metrics] counters has no x.",
+        f"{module}:2: authorize(): [auth] is not enabled.",
         f"{module}:2: nobody awaits request.authorize(): write `await request.authorize(...)`.",
+        f"{module}:4: `request.method` is text and never b'BYE': write 'BYE'.",
+        f"{module}:4: a request has no `methods`: perhaps method.",
         "4: nobody awaits is_paid(): write `await is_paid(...)`.",
         "6: nobody awaits house_rules.is_paid(): write `await house_rules.is_paid(...)`.",
     ]
@@ -283,7 +324,18 @@ def test_modules_that_the_script_imports(tmp_path, monkeypatch):
         ),
         ("request.ban('192.0.2.9', 60)", "ban(): [flood] is not enabled."),
         ("request.table('note').get('a')", "table(): there is no [tables.note]: perhaps notes."),
-        ("request.table('notes').get('a')", ""),
+        ("request.table(name=b'n\\xff')", "table(): there is no [tables.n\ufffd]."),
+        (
+            "request.pipe('olds')",
+            "pipe(): olds is not declared in [ratelimit] pipes and has no limit: perhaps old.",
+        ),
+        (
+            "await request.relay_to('lines:1')",
+            "relay_to(): there is no [gateways.lines:1]: perhaps lines.",
+        ),
+        ("request.table('notes').get('a'), request.table(request.method)", ""),
+        ("request.pipe(request.method), request.join_profile(request.method)", ""),
+        ("request.pipe('new', **{'limit': 3}), request.join_profile('caller', value='a')", ""),
         ("await request.relay_to('servers:1'), await request.relay_to('lines')", ""),
         ("await request.relay_to(request.method)", ""),
         ("request.profile_size('gateway', 'a'), request.join_profile('all')", ""),
@@ -443,6 +495,9 @@ async def on_request(request):
     [
         ("request.uri.usr", "`request.uri` has no `usr`: perhaps user."),
         ("request.message.from_addr.url", "`request.message.from_addr` has no `url`: perhaps uri."),
+        ("(user := request.uri).usr", "`(user := request.uri)` has no `usr`: perhaps user."),
+        ("number.strip().decode().x", "`number.strip().decode()` has no `x`."),
+        ("uri: object = request.uri; uri.usr", "`uri` has no `usr`: perhaps user."),
         ("number.encode()", "`number` has no `encode`: perhaps decode."),
         ("request.method.decode()", "`request.method` has no `decode`: perhaps encode."),
         (
@@ -462,6 +517,15 @@ def test_what_the_parts_of_a_request_do_not_have(text, told, tmp_path):
         ('request.uri.user == "100"', "`request.uri.user` is bytes and never '100': write b'100'."),
         ("VOICEMAIL != number", "`number` is bytes and never '100': write b'100'."),
         ('number not in ("1", "2")', "`number` is bytes and never '1': write b'1'."),
+        ('number in ["1"]', "`number` is bytes and never '1': write b'1'."),
+        ('number in {"1"}', "`number` is bytes and never '1': write b'1'."),
+        ('number + "#"', "`number` is bytes: write b'#'."),
+        ('request.method[0] == b"B"', "`request.method[0]` is text and never b'B': write 'B'."),
+        ("while request.save: pass", "`request.save` is not called: write `request.save()`."),
+        ("if request.save and 1: pass", "`request.save` is not called: write `request.save()`."),
+        ("await request.relay", "`request.relay` is not called: write `request.relay()`."),
+        ("request.reply(status='404')", "`request.reply` takes a number as `status`: write 404."),
+        ("await request.sleep('x')", "`request.sleep` takes a number as `seconds`: 'x' is none."),
         ("number in CLOSED", "`number` is bytes and never '1': write b'1'."),
         ('number.lower() == "a"', "`number.lower()` is bytes and never 'a': write b'a'."),
         ('number[:1] == "+"', "`number[:1]` is bytes and never '+': write b'+'."),
@@ -547,6 +611,11 @@ def test_what_no_case_matches(tmp_path):
     "text",
     [
         'changing == "100"',
+        'number in () or number.hex(":") or "1" in request.method or number < b"1" != "x"',
+        "request.uri.mine = 1\n    request.uri.mine",
+        "try: pass\n    except OSError as number: number == 'x'",
+        "def ask():\n        nonlocal number\n        number = '1'\n    number == '1'",
+        "asyncio.iscoroutine(number)",
         'number == b"100" or number in (b"1", "1") or number is None',
         'number.decode("utf-8") == "100"',
         "number in request.values or number in BLOCKED",
