@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import random
 import time
+from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -33,6 +35,9 @@ LOG: Any = SimpleNamespace(**dict.fromkeys(LEVELS, lambda *_, **__: None))
 Connect = Callable[[Any], tuple[Any, FollowedTable[Any]]]
 
 
+NO_ROOM = ("row not loaded", {"reason": "location table full", "rows": 15, "capacity": 5})
+
+
 class Node:
     """One server's table and its mirror."""
 
@@ -50,7 +55,8 @@ class Node:
 
     def start(self, is_cut: bool = False) -> None:
         """A new storage process on the same table."""
-        counters = SimpleNamespace(add=lambda *_: None)
+        self.counted: Counter[int | str] = Counter()  # statistics, and signs of life
+        counters = SimpleNamespace(add=lambda column, n=1: self.counted.update({column: n}))
         config = SimpleNamespace(
             longest_registration=7_200,
             registrar=SimpleNamespace(match_call_id=False, max_expires=7_200),
@@ -65,8 +71,11 @@ class Node:
                 counters=lambda _: counters, row=lambda _: SimpleNamespace(started_at=time.time())
             ),
         )
-        alive = dict.fromkeys(("beat", "breathe"), lambda: None)
-        child = SimpleNamespace(config=config, tables=tables, log=LOG, slot=0, **alive)
+        alive = {name: partial(self.counted.update, [name]) for name in ("beat", "breathe")}
+        self.errors: list[tuple[str, dict[str, Any]]] = []
+        told = {"error": lambda event, **fields: self.errors.append((event, fields))}
+        log = SimpleNamespace(**vars(LOG) | told)
+        child = SimpleNamespace(config=config, tables=tables, log=log, slot=0, **alive)
         self.database, self.mirror = self.connect(child)
         self.database.is_cut = is_cut
 

@@ -100,6 +100,11 @@ def test_what_postgresql_says(fault, states):
     assert {fault_of(DBAPIError("", {}, each)) for each in errors} == {fault}
 
 
+def test_what_the_driver_of_postgresql_says_itself():
+    errors = (psycopg.OperationalError("closed"), psycopg.DataError("NUL"))
+    assert [fault_of(DBAPIError("", {}, each)) for each in errors] == [Fault.AWAY, Fault.STATEMENT]
+
+
 # -- database clock ------------------------------------------------------------
 
 

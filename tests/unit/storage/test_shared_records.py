@@ -15,13 +15,14 @@ from typing import Any
 
 import pytest
 
+from proxy.limits import counters as ids
 from proxy.limits.counters import CDB_SLOW_QUERIES, CDB_TOTAL_QUERIES
 from proxy.limits.measures import COLUMNS
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.layout import REMOVED
 from proxy.shm.process_table import ProcessTable
-from tests.unit.storage.sharing import LOG, USERS, Network, Node
-from workers.storage import record_store
+from tests.unit.storage.sharing import LOG, NO_ROOM, USERS, Network, Node
+from workers.storage import record_store, shared_records
 from workers.storage.documents import document_of, record_in, version_in, version_of
 from workers.storage.reachable import Unavailable
 from workers.storage.record_store import CONNECT_S, News, RecordStore, Replacement
@@ -64,6 +65,7 @@ class MemoryStore(RecordStore):
         self.is_cut = False
         self.loses_answers = False
         self.has_news = True  # or it has forgotten some
+        self.most_news = 1_000
         self.told: Contents | None = None
 
     def is_well(self) -> bool:
@@ -110,7 +112,7 @@ class MemoryStore(RecordStore):
         return len(self.contents().written)
 
     def news(self, place: str) -> News:
-        written = self.contents().written
+        written = self.contents().written[: int(place) + self.most_news]
         news = dict(written[int(place) :]) if self.has_news else {}
         return News(news, str(len(written)), self.has_news)
 
@@ -224,6 +226,7 @@ def test_nobody_is_believed_whose_clock_is_days_ahead(ahead_s, is_believed, make
     server.serving.documents[b"alice@example.com"] = text
     assert node.write()
     assert node.users() == ({"alice"} if is_believed else set())
+    assert len(node.errors) == node.counted[ids.STORAGE_ROWS_REFUSED] == (not is_believed)
 
 
 @pytest.mark.parametrize("is_first", [True, False])
@@ -278,7 +281,8 @@ def test_a_phone_without_room_stays_in_the_store(make_network, server, tmp_path)
         network.register(network.nodes[0], f"u{number}", True, "<sip:a@192.0.2.7>")
     small = Node(3, network.nodes[0].connect, tmp_path, capacity=5)
     assert small.write()
-    assert (len(small.users()), small.mirror.no_room) == (5, 15)
+    small.mirror.look_again(), small.look_on()
+    assert (len(small.users()), small.errors) == (5, [NO_ROOM] * 2)
     assert len(users_in(server)) == 20
 
 
@@ -303,6 +307,55 @@ def test_who_has_no_room_for_a_contact_removes_it_from_nowhere(make_network, ser
         assert stored() == expected
         assert large.write()
         assert stored() == expected
+
+
+def test_who_cannot_take_a_contact_just_now_removes_it_from_nowhere(make_network, server):
+    """Somebody holds the record."""
+    network, key = make_network(), b"alice@example.com"
+    network.settle()
+    one, other = network.nodes
+    network.register(other, "alice", True, "<sip:mobile@192.0.2.7>")
+    network.through, table = False, one.table
+    for _ in range(2):
+        network.register(one, "alice", True, "<sip:desk@192.0.2.7>")
+        table.acquire(table.hash_of(key) & table.stripe_mask)
+        assert one.write()
+        table.arena.unlock(table.stripe_at(table.hash_of(key)))
+        stored = decode(record_in(server.serving.documents[key]))
+        assert sorted(each.cseq for each in stored) == [1, network.cseq]
+    assert (one.errors[0][0], one.errors[0][1]["key"]) == ("row not loaded", key)
+
+
+def test_many_records_go_in_parts_that_are_counted_and_are_signs_of_life(
+    make_network, server, monkeypatch
+):
+    monkeypatch.setattr(shared_records, "AT_ONCE", 2)
+    network = make_network(through=False)
+    network.settle()
+    one, other = network.nodes
+    network.register(other, "u0", True, "<sip:b@192.0.2.7>"), other.mirror.flush()
+    for user in (*USERS, "last"):
+        network.register(one, user, True, "<sip:a@192.0.2.7>")
+    one.counted.clear()
+    one.database.is_cut = True
+    with pytest.raises(Unavailable):
+        one.mirror.flush()
+    one.database.is_cut = False
+    one.mirror.flush()
+    written = {ids.STORAGE_FAILURES: 1, ids.STORAGE_TRANSACTIONS: 4, ids.STORAGE_ROWS_WRITTEN: 5}
+    assert (one.counted, one.database.repeated) == (written | {"beat": 3, "breathe": 5}, 1)
+    other.database.most_news = 3
+    other.mirror.hear()
+    assert other.users() == {*USERS, "last"}
+    other.lose_table()
+    assert other.mirror.compare() == 6, "contacts"
+    assert (other.counted["beat"] >= 3, other.counted[ids.STORAGE_COMPARISONS]) == (True, 1)
+    other.mirror.flush()
+    other.table.commit(b"u1@example.com", other.table.snapshot(b"u1@example.com")[1], None, 0, 0)
+    network.register(other, "after", True, "<sip:a@192.0.2.7>")
+    other.mirror.pending = {b"u1@example.com": None, **other.mirror.pending}  # it has run out
+    other.mirror.flush()
+    assert ("after" in users_in(server), b"u1@example.com" in other.mirror.known) == (True, False)
 
 
 def test_slow_questions_are_counted(server, monkeypatch):
@@ -333,6 +386,14 @@ def test_what_found_a_closed_connection_is_asked_again_but_not_after_a_silence(
     with suppress(Unavailable):
         assert store.ask(work) == "found"
     assert tried == [True] * asked
+
+
+def test_who_always_loses_against_others_leaves_it_for_the_next_turn(make_network):
+    network = make_network(through=False)
+    node = network.nodes[0]
+    node.write(), network.register(node, "alice", True, "<sip:a@192.0.2.7>")
+    node.database.replace = lambda changes: {each.aor: b"" for each in changes}
+    assert (node.write(), [*node.mirror.pending]) == (False, [b"alice@example.com"])
 
 
 def test_a_document_says_who_and_until_when():

@@ -16,7 +16,7 @@ from sqlalchemy import text
 from proxy.registrar.rows import OURS
 from proxy.storage.refusals import mark_of
 from proxy.storage.statements import HIGHEST
-from tests.unit.storage.sharing import LOG, USERS, Connect, Network, Node
+from tests.unit.storage.sharing import LOG, NO_ROOM, USERS, Connect, Network, Node
 from workers.storage.database import Database
 from workers.storage.dialog_mirror import DialogMirror
 from workers.storage.location_mirror import LocationMirror
@@ -104,7 +104,8 @@ def test_a_row_without_room_is_let_be(tmp_path):
     small = Node(3, rows_in(f"sqlite:///{tmp_path}/db"), tmp_path, capacity=5)
     for _ in range(2):
         assert small.write()
-        assert (len(small.users()), small.mirror.no_room) == (5, 15)
+        small.mirror.look_again(), small.look_on(), small.mirror.compare()
+        assert (len(small.users()), small.errors) == (5, [NO_ROOM] * 3)
         small.start()
     with small.database.engine.connect() as connection:
         assert connection.execute(text("SELECT COUNT(*) FROM location")).scalar() == 20

@@ -137,6 +137,9 @@ def test_another_database_is_read_where_the_first_cannot_be(child, database, tmp
         tables._load(described_in(child.config))
         read.append((child.tables.gateways.generation, tables._wanted))
     assert read == [(1, False), (1, False)]
+    tables._databases = [database, Database(database.url, child.log)]
+    tables._load(described_in(child.config))
+    assert child.tables.gateways.generation == 2, "nor does one that is out of use hide the next"
     assert sum("gateways not read" in line for line in lines) == 1
 
 
@@ -197,7 +200,9 @@ def test_a_socket_that_may_mean_two_listeners_means_none():
         socket_in("udp:192.0.2.1", listeners)
 
 
-def test_rows_that_are_not_used_as_they_stand_are_named(child, database, tmp_path, monkeypatch):
+def test_rows_that_are_not_used_as_they_stand_are_named(
+    child, database, tmp_path, monkeypatch, lines
+):
     insert(
         database,
         "INSERT INTO dr_carriers (carrierid, gwlist) VALUES ('dear', 'a,gone')",
@@ -212,6 +217,14 @@ def test_rows_that_are_not_used_as_they_stand_are_named(child, database, tmp_pat
     monkeypatch.setattr(gateway_rows, "GATEWAYS", 4)  # own, two carriers, a
     found = faulty_rows(url, offered(child, {**child.config.gateways, "own": own}).config)
     assert found[1] == "dr_gateways 2 is left out: there is room for 4 gateways and carriers"
+    monkeypatch.undo()
+    insert(
+        database, *["INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES ('x', '1', 'a')"] * 21
+    )
+    GatewayTables(child, [database])._load(described_in(child.config))
+    assert sum("gateway row ignored table=dr_rules row=" in line for line in lines) == 20
+    assert 'gateways read table=dr_carriers row=2 reason="gwlist names gone' in lines[-2]
+    assert "gateways read gateways=2 prefixes=4 ignored=21" in lines[-1]
 
 
 def test_media_engines_alone_are_read_as_well(child, database):

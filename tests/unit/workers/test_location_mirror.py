@@ -299,6 +299,70 @@ def test_phones_that_came_and_went_while_the_database_was_away_take_no_memory(mi
     assert [*mirror.pending] == [AOR, b"x", b"y"]
 
 
+def test_many_records_are_gone_through_in_parts_with_signs_of_life(
+    make_mirror, editor, monkeypatch
+):
+    """Or the process that has 100,000 to write or to read is taken for hung."""
+    mirror, seen = make_mirror(), []
+    table, keys = mirror.table, [b"u%d@example.com" % number for number in range(5)]
+    for name in ("BATCH", "RECORDS", "ROWS"):
+        monkeypatch.setattr(f"workers.storage.mirror.{name}", 2)
+    monkeypatch.setattr(LocationMirror, "page_rows", 2)
+    monkeypatch.setattr(Child, "beat", lambda _: seen.append((table.count, len(contacts(mirror)))))
+    for key in keys:
+        editor.add(key, phone(b"sip:a@h1"), NOW, (NOW - 9) * 1_000)
+    mirror.note(keys), mirror.flush()
+    for key in keys:
+        table.commit(key, table.snapshot(key)[1], None, 0, 0)
+    assert mirror.compare() == 5
+    assert seen == [(5, 2), (5, 4), (5, 5), (0, 5), (0, 5), (2, 5), (4, 5), (5, 5)]
+    mirror.flush()
+    mirror.database.transaction(lambda each: each.execute(text("DELETE FROM location")))
+    mirror.look_again()
+    assert [mirror.look_on(), mirror.look_on(), len(mirror.pending)] == [True, True, 2]
+    del mirror.known[[*mirror.known][2]]  # it has run out meanwhile
+    while mirror.look_on():
+        pass
+    assert len(mirror.pending) == 4
+
+
+def test_what_is_written_while_rows_are_read_again_is_not_missing(mirror, editor):
+    mirror.look_again()
+    assert mirror.look_on()
+    editor.add(AOR, phone(b"sip:a@h1"), NOW, int(time.time() + 5) * 1_000)
+    write(mirror)
+    while mirror.look_on():
+        pass
+    assert not mirror.pending
+
+
+def test_a_row_that_meets_a_record_that_somebody_holds_is_named_and_stays(
+    mirror, make_mirror, lines
+):
+    table = mirror.table
+    commit_bindings(table, AOR, 0, [phone(b"sip:a@h1")])
+    write(mirror)
+    table.commit(AOR, table.snapshot(AOR)[1], None, 0, 0)
+    other = make_mirror()
+    table.acquire(table.hash_of(AOR) & table.stripe_mask)
+    other.take_over(next(other.pages(9)))
+    table.arena.unlock(table.stripe_at(table.hash_of(AOR)))
+    assert "row not loaded table=location key=alice@example.com error=" in lines[-1]
+    assert write(other) == ["sip:a@h1"]
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_notes_of_removals_that_cannot_be_read_are_done_without(mirror, make_mirror, lines, is_new):
+    other = text("ALTER TABLE sipherd_removed RENAME COLUMN id TO other")
+    mirror.database.transaction(lambda connection: connection.execute(other))
+    mirror = make_mirror() if is_new else mirror
+    for _ in range(2):
+        mirror.compare() if is_new else mirror.hear()
+    (told,) = (line for line in lines if "removals not shared" in line)
+    assert 'reason="no such column: sipherd_removed.id" remedy="sipherd db upgrade"' in told
+    assert not mirror.removals.is_usable
+
+
 @pytest.mark.parametrize(("is_local", "written"), [(False, "00:00:07"), (True, "09:00:07")])
 def test_times_beside_rows_of_opensips_are_those_of_this_machine(tokyo, is_local, written):
     clock = DatabaseClock(create_engine("sqlite://").dialect)

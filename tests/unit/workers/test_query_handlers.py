@@ -37,9 +37,10 @@ from workers.child import Child
 from workers.control.commands import Commands
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
-from workers.storage.database import BadStatement, Database
+from workers.storage.database import BadStatement, Database, UnknownLetters
 from workers.storage.database_set import DatabaseSet
 from workers.storage.query_handlers import QueryHandler, parts
+from workers.storage.reachable import Unavailable
 from workers.storage.setup import create
 from workers.storage.user_groups import CROWD, PAGE, UserGroups
 from workers.storage_client import (
@@ -65,11 +66,12 @@ class OneDatabase:
         self.database = database
         self.asked = 0
         self.bad = ""
+        self.error: type[Exception] = BadStatement
 
     def fetch(self, statement: Executable) -> Sequence[Any]:
         self.asked += 1
         if self.bad and self.bad in str(statement.compile().params.values()):
-            raise BadStatement("no")
+            raise self.error("no")
         return self.database.fetch(statement)
 
 
@@ -125,6 +127,16 @@ def test_what_the_database_lacks_is_told_once(answerer, lines):
     answerer.stores.bad = "[]"  # a table that is there, and cannot be read
     answerer.answer(StorageQuery(Kind.DIALPLAN, 0, 9, []))
     assert answerer.heard[9][0] == Status.FAILED
+    for number, bad in enumerate(("alice", "", "alice"), 10):
+        answerer.stores.bad = bad
+        answerer.answer(StorageQuery(Kind.URIS, 0, number, [b"alice", None]))
+    assert sum("kind=URIS error=no" in line for line in lines) == 2, "it was well in between"
+
+
+@pytest.mark.parametrize("domain", [b"example_com", b"exam%", b"e/xample.com", b"example.co"])
+def test_no_domain_stands_for_another(answerer, domain):
+    answerer.answer_together(crowd((b"u1", domain), (b"u2", domain), (b"u3", b"EXAMPLE.com")))
+    assert [hashes(answerer, number) for number in range(3)] == [[], [], [b"hash 3"]]
 
 
 ROWS = {
@@ -192,11 +204,19 @@ def test_one_query_for_each_domain(answerer):
     assert answerer.stores.asked == 3  # type: ignore[attr-defined]
 
 
-def test_one_bad_name_is_the_trouble_of_its_user_alone(answerer):
-    answerer.stores.bad = "mushroom"  # type: ignore[attr-defined]
+@pytest.mark.parametrize(
+    ("error", "status"),
+    [
+        (BadStatement, Status.FAILED),
+        (UnknownLetters, Status.ANSWERED),  # no row can have them
+        (Unavailable, Status.UNAVAILABLE),
+    ],
+)
+def test_one_bad_name_is_the_trouble_of_its_user_alone(answerer, error, status):
+    answerer.stores.bad, answerer.stores.error = "mushroom", error
     answerer.answer_together(crowd((b"u3", b"example.com"), (b"mushroom", b"example.com")))
     assert hashes(answerer, 0) == [b"hash 3"]
-    assert answerer.heard[1][0] == Status.FAILED
+    assert answerer.heard[1] == (status, [])
 
 
 # -- What a worker asks the storage process, when the way there is full ---------------------------
@@ -398,5 +418,14 @@ def test_a_crowd_has_all_read_where_each_user_has_a_realm(child, log, tmp_path, 
     known = answers_of(child.config.auth, child.tables.access).look(question.key)
     kept = question.encode([[*(each.encode() for each in last), b"", b""]])
     assert (known.state, known.body) == (state, kept if is_read else b"")
+    if is_read:
+        cache = answers_of(child.config.auth, child.tables.access)
+        for later, fetched in ((74, now), (75, now + 75)):  # only what is about to run out
+            groups.after = PAGE
+            assert (groups.tick(now + later), cache.look(question.key).fetched) == (False, fetched)
+        groups.after, databases.databases[0].breaker.allowed = 0, False
+        assert not groups.tick(now), "the database has gone meanwhile"
+        groups.note(CROWD, 999.0)
+        assert groups.after < 0
     databases.close()
     child.tables.close(clean=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable
+from math import inf
 from typing import Any
 
 import pytest
@@ -86,6 +87,38 @@ def test_what_takes_no_changes_is_not_back_because_it_can_be_read(tmp_path):
     assert log.events == ["database is away"]
     database.answered(changed=True)
     assert log.events == ["database is away", "database is back"]
+    database.close()
+
+
+def test_what_is_still_away_is_tried_again_later_and_says_why(tmp_path):
+    log = Told()
+    database = Database(f"sqlite:///{tmp_path}/later/a.db", log)  # type: ignore[arg-type]
+    for failures in (1, 2):
+        database.give_up("first")
+        database.breaker.try_again()
+        assert not database.is_well()
+        wait_for(lambda: database._probe is None)
+        assert (database.breaker.failures, database.last_error) == (
+            2 * failures,
+            "unable to open database file",
+        )
+    (tmp_path / "later").mkdir()
+    database.breaker.retry_at = inf
+    assert (database.is_well(), database._probe) == (False, None), "it is left in peace"
+    database.breaker.try_again()
+    wait_for(database.is_well)
+    for statement in ("CREATE TABLE a (b)", "DELETE FROM a"):
+        assert log.events == ["database is away"], "until it has taken a change"
+        database.transaction(lambda each, statement=statement: each.execute(text(statement)))
+    assert log.events == ["database is away", "database is back"]
+    database.close()
+
+
+def test_each_statement_is_a_sign_of_life():
+    signs = []
+    database = Database("sqlite://", Told(), breathe=lambda: signs.append(1))  # type: ignore[arg-type]
+    database.fetch(text("SELECT 1"))
+    assert len(signs) == 3, "BEGIN and COMMIT may take their time as well"
     database.close()
 
 

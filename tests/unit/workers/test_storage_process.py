@@ -32,6 +32,8 @@ from proxy.registrar.binding import decode
 from proxy.registrar.edit import Editor
 from proxy.registrar.rows import Row
 from proxy.registrar.tombstones import tombstone_of
+from proxy.routing.auth.answer_cache import FOUND
+from proxy.routing.auth.user_questions import subscriber_key
 from proxy.routing.questions.sql import encode_change, encode_query
 from proxy.shm.continuity import farewell_of
 from proxy.shm.history import Event, EventKind
@@ -55,6 +57,7 @@ from tests.unit.storage.test_shared_records import MemoryStore, Server
 from tests.unit.workers.test_live_settings import with_one
 from tests.unit.workers.test_location_mirror import phone
 from tests.unit.workers.test_reachable import lose_connection
+from workers.cached_answers import cache_of
 from workers.child import Child
 from workers.dialogs import tracker_of
 from workers.internal_messages import InternalMessage
@@ -62,7 +65,7 @@ from workers.settings.node import NodeSettings
 from workers.settings.phones import RegistrarSettings
 from workers.settings.registrar_rules import rules_of
 from workers.settings.sections import Config
-from workers.storage import database_set, dialog_mirror, process
+from workers.storage import call_records, database_set, dialog_mirror, process, user_groups
 from workers.storage.call_records import CallRecords
 from workers.storage.database import Database
 from workers.storage.database_set import UNDER_WAY_S
@@ -239,12 +242,14 @@ def test_phones_and_calls_wait_for_no_database_of_the_other_kind(storage, monkey
     assert storage.users("dialog", "callid", 1) == (set() if has_phones else {"call-1"})
     assert storage.status["loaded"], "no worker waits longer to begin"
     assert storage.status["away"]
+    assert storage.process.idle_s == 0.1, "so soon it knows who registers at other servers"
+    assert (child.tables.slots.total(ids.CDB_TOTAL_QUERIES) > 0) == has_phones
     storage.process.stores.databases.clear()
     assert storage.process.stores.fetch(text("SELECT 1")) == [], "who has no SQL has no rows"
 
 
 @pytest.mark.parametrize("settings", [{"mode": BACK, "interval_seconds": 4}])
-def test_write_back_waits_for_its_time_or_an_order(storage):
+def test_write_back_waits_for_its_time_or_an_order(storage, monkeypatch):
     storage.play()
     storage.register("alice")
     assert storage.play(3.9)[0] == set()
@@ -253,8 +258,10 @@ def test_write_back_waits_for_its_time_or_an_order(storage):
     storage.register("bob")
     assert storage.play(1)[0] == {"alice"}
     flushes = storage.status["flushes"]
+    monkeypatch.setattr(process, "NOTES", 1)
+    storage.register("carol"), storage.register("dave")
     storage.ask(Kind.FLUSH)
-    assert storage.play()[0] == {"alice", "bob"}
+    assert storage.play()[0] == {"alice", "bob", "carol", "dave"}
     assert storage.status["flushes"] == flushes + 1
 
 
@@ -395,7 +402,7 @@ def test_nothing_is_changed_that_nobody_waits_for_any_more(storage, monkeypatch)
     bell = storage.process.queries.wake_fd = os.eventfd(0)
     storage.ask(Kind.CHANGE, *encode_change("DELETE FROM location", {}, 1e-6))
     storage.ask(Kind.QUERY, *encode_query("SELECT 1", {}, 3.0))
-    assert os.eventfd_read(bell) == 1
+    assert os.eventfd_read(bell) == len(storage.process.queries.threads) == 1
     assert storage.play()[0] == {"a"}
     os.close(bell)
 
@@ -425,6 +432,66 @@ def test_a_table_of_calls_that_was_gone_is_filled_anew(
     assert storage.users("dialog", "callid") == {"call-1", "call-2"}
 
 
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}])
+def test_a_table_of_calls_that_does_not_fit_is_left_alone_until_an_operator_says_so(
+    storage, monkeypatch
+):
+    monkeypatch.setattr(dialog_mirror, "RETRY_S", inf)
+    storage.execute("ALTER TABLE dialog RENAME TO gone")
+    storage.call(), storage.play(1)
+    storage.execute("ALTER TABLE gone RENAME TO dialog")
+    for kind, calls in ((Kind.FLUSH, set()), (Kind.RESTORE_DIALOGS, {"call-1"})):
+        storage.play(1), storage.ask(kind)
+        assert (storage.users("dialog", "callid"), storage.status["written"]) == (
+            calls,
+            bool(calls),
+        )
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime", "auth": True}])
+def test_it_does_not_sleep_while_there_is_more_than_one_turn_takes(storage, monkeypatch):
+    """Of changes, of rows to be read again, of questions, and of users after a crowd of those."""
+    child, names = storage.child, "abcde"
+    for module, name, value in (
+        (process, "NOTES", 2),
+        (process, "QUESTIONS", 4),
+        (user_groups, "CROWD", 6),
+        (user_groups, "PERIOD_S", inf),
+        (user_groups, "PAGE", 1),
+        (user_groups, "_PAGE", user_groups._PAGE.limit(1)),
+    ):
+        monkeypatch.setattr(module, name, value)
+    monkeypatch.setattr("workers.storage.mirror.ROWS", 1)
+    storage.play()
+    for name in names:
+        storage.register(name)
+        storage.execute("INSERT INTO subscriber (username, domain) VALUES (?, 'example.com')", name)
+    assert storage.play()[0] == {*names}
+    storage.execute("DELETE FROM location WHERE username = 'e'")
+    phones = storage.process.stores.followed[0]
+    phones.look_again(), storage.turn()
+    assert not phones.look_on()
+    assert storage.play()[0] == {*names}
+    answers, keys = cache_of(child, child.tables.access), []
+    child.tables.questions.push(0, b"", 0, b"no question")
+    for number, name in enumerate(each.encode() for each in names):
+        keys.append(subscriber_key(name, b"example.com", b"", b""))
+        question = StorageQuery(Kind.SUBSCRIBER, 0, number, [name, b"example.com"])
+        child.tables.questions.push(0, b"", 0, encode_question(question))
+    storage.turn()
+    came = [data for *_, data in child.tables.inbox(0).pop(99) if data[0] == InternalMessage.ANSWER]
+    assert [decode_part(data[1:]).rows[0][0].decode() for data in came] == [*names]
+    assert (child.tables.slots.total(ids.STORAGE_QUESTIONS), answers.table.count) == (6, 0)
+    storage.ask(Kind.SUBSCRIBER, b"nobody", b"example.com")
+    assert {answers.look(key).state for key in keys} == {FOUND}
+
+
+def test_an_answer_that_found_a_full_inbox_is_given_in_the_next_turn(storage):
+    storage.process.answerer.deliveries.kept.append((inf, 0, InternalMessage.ANSWER, b"late"))
+    storage.turn()
+    assert storage.child.tables.inbox(0).pop(9)[0][-1][1:] == b"late"
+
+
 def test_what_is_done_is_counted(storage):
     def counted() -> dict[str, int]:
         totals = zip(ids.NAMES, storage.child.tables.slots.totals(ids.COUNT), strict=True)
@@ -432,12 +499,13 @@ def test_what_is_done_is_counted(storage):
 
     storage.play()
     assert counted() == {"comparisons": 1}
-    storage.register("a"), storage.register("b")
+    storage.register("a"), storage.register("b"), storage.register("d"), storage.register("e")
     storage.ask(Kind.FLUSH)
-    storage.editor.remove(b"a@example.com", int(time.time()) * 1_000)
+    for aor in (b"a@example.com", b"d@example.com"):
+        storage.editor.remove(aor, int(time.time()) * 1_000)
     storage.play()
-    storage.register("b"), storage.play()  # a refresh
-    written = {"comparisons": 1, "questions": 1, "rows_written": 3, "rows_deleted": 1}
+    storage.register("b"), storage.register("e"), storage.play()  # refreshes
+    written = {"comparisons": 1, "questions": 1, "rows_written": 6, "rows_deleted": 2}
     assert counted() == written | {"transactions": 3}
     storage.refuse("c")
     storage.register("c")
@@ -448,7 +516,7 @@ def test_what_is_done_is_counted(storage):
 @pytest.mark.parametrize(
     ("settings", "domains"), [({}, {"example.com"}), ({"use_domain": False}, {None})]
 )
-def test_the_next_process_knows_what_the_database_has(storage, monkeypatch, domains):
+def test_the_next_process_knows_what_the_database_has(storage, monkeypatch, lines, domains):
     monkeypatch.setattr(LocationMirror, "page_rows", 1)
     storage.play()
     storage.register("a"), storage.register("b"), storage.play()
@@ -462,6 +530,8 @@ def test_the_next_process_knows_what_the_database_has(storage, monkeypatch, doma
     assert storage.play()[0] == {"a", "b"}
     assert storage.status["loaded"]
     assert table.count == 2
+    loaded = f"rows loaded table=location database={storage.child.config.storage.urls[0]} records=2"
+    assert sum(loaded in line for line in lines) == 1
     storage.end(), storage.begin()
     assert storage.status["loaded"], "workers wait for no third one"
 
@@ -614,6 +684,22 @@ def test_a_call_that_opensips_has_set_up_is_ours_from_then_on(storage):
     assert child.tables.profiles.counts(b"", now) == [(b"caller\0alice", 1, 0)]
 
 
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}])
+def test_what_opensips_has_changed_in_a_call_of_ours_counts_and_the_rest_stays(storage, lines):
+    """It empties `vars` at times."""
+    storage.call(), storage.play(1)
+    table = storage.child.tables.dialogs
+    (before,) = (decode_call(*each) for each in table.scan(0, 99)[0])
+    storage.execute("UPDATE dialog SET vars = NULL, timeout = timeout + 7")
+    storage.put(opensips_row(2, 5060, to_tag=""))
+    storage.child.tables.slots.claim(0, os.getpid(), "supervisor", int(time.time()) + 5)
+    storage.end(), storage.begin(), storage.play(1)
+    (after,) = (decode_call(*each) for each in table.scan(0, 99)[0])
+    assert (after.timeout_at - 7, after.created_ms) == (before.timeout_at, before.created_ms)
+    assert (after.counter, after.version > before.version) == (before.counter, True)
+    assert sum("row not loaded table=dialog key=theirs-2" in line for line in lines) == 1
+
+
 CALLS = [  # whose each is, when it began, and when its row was written
     ("ours", 7, -60, -50),
     ("ended", 7, 60, 60),
@@ -706,6 +792,39 @@ def test_a_column_for_a_variable_that_only_some_calls_have(storage, tmp_path, ac
     assert found == [(each or "none",) for each in accounts]
 
 
+def test_each_database_follows_the_records_of_calls_at_its_own_pace(storage, tmp_path, monkeypatch):
+    monkeypatch.setattr(call_records, "LINES", 2)
+    detail = {"start": 86_400, "answer": None, "end": 86_407, "duration": 0, "code": 486}
+    detail |= {"caller_tag": "a", "callee_tag": "b", "variables": {"duration": "no call's"}}
+    file, databases = tmp_path / "calls.jsonl", storage.process.stores.databases
+
+    def after(seconds: float, calls: str = "") -> list[str]:
+        with file.open("ab") as opened:
+            opened.writelines(
+                orjson.dumps(detail | {"did": n, "call_id": n}) + b"\n" for n in calls
+            )
+        storage.turn(seconds)
+        asked = "SELECT callid FROM missed_calls ORDER BY id"
+        return ["".join(row[0] for row in storage.execute(asked, database=n)) for n in (0, 1)]
+
+    for setting in (("cdr_file", file), ("cdr_tables", True)):
+        storage.child.config = with_one(storage.child.config, "dialog", *setting)
+    storage.process.call_records = CallRecords(storage.child, databases)
+    storage.turn()  # there is no file yet
+    assert after(1, "12345") == ["12345", "12345"]
+    assert after(1, "6") == after(1) == ["123456", "123456"]
+    storage.execute("ALTER TABLE acc RENAME TO gone")
+    assert after(1, "7") == ["123456", "1234567"]
+    storage.execute("ALTER TABLE gone RENAME TO acc")
+    assert [after(29, "8"), after(1)] == [["123456", "12345678"], ["12345678", "12345678"]]
+    columns = "DISTINCT method, from_tag, to_tag, sip_code, sip_reason, setuptime, created, time"
+    began, ended = (time.strftime("%F %T", time.localtime(detail[at])) for at in ("start", "end"))
+    assert storage.execute(f"SELECT {columns} FROM missed_calls") == [
+        ("INVITE", "a", "b", "486", "Busy Here", 7, began, ended)
+    ]
+    assert storage.users("acc", "id") == set()
+
+
 @pytest.mark.parametrize(
     ("settings", "refused"), [({"policy": "failover"}, [1, 0]), ({"policy": "parallel"}, [0, 0])]
 )
@@ -734,7 +853,7 @@ def test_it_looks_around_by_itself_even_if_nobody_wakes_it(storage):
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only", "auth": True}])
-def test_a_phone_hears_what_the_database_makes_of_its_registration(storage):
+def test_a_phone_hears_what_the_database_makes_of_its_registration(storage, lines):
     here = Address.parse(b"127.0.0.1", 5070).sockaddr
 
     def answer(user: str, *said: int, agent: str = "x") -> tuple[int, list[bytes | None]]:
@@ -753,12 +872,19 @@ def test_a_phone_hears_what_the_database_makes_of_its_registration(storage):
     assert answer("dave", agent="Büro") == (Status.ANSWERED, [b"200"])
     assert storage.child.tables.slots.total(ids.STORAGE_ROWS_REFUSED) == 1
     storage.execute("ALTER TABLE location RENAME TO gone")
+    storage.play(11)  # nor can what has run out be deleted
     assert answer("bob", 2) == (Status.FAILED, [])
     assert storage.parts(Kind.LOOKUP, b"bob@new.example")[0].status == Status.FAILED
     for number in (0, 1):
         storage.ask(Kind.SET_DATABASE, number, 0, 0)
     assert answer("bob", 3) == (Status.UNAVAILABLE, [])
     assert storage.parts(Kind.LOOKUP, b"bob@new.example")[0].status == Status.UNAVAILABLE
+    assert storage.parts(Kind.DOMAINS)[0].status == Status.UNAVAILABLE
+    for event_ in ("register failed", "lookup failed", "expired rows not deleted"):
+        assert any(f'{event_} error="no such table: location"' in line for line in lines)
+    assert any(
+        "row refused table=location key=carol@new.example error=no" in each for each in lines
+    )
 
 
 def test_an_operator_has_all_phones_compared(storage):
@@ -802,7 +928,7 @@ def test_a_call_that_has_ended_is_not_loaded_again_because_its_row_is_still_ther
     assert (table.count, storage.users("dialog", "callid")) == (0, set())
 
 
-def test_a_policy_changes_rows_in_the_first_database_that_may_be_used(storage, monkeypatch):
+def test_a_policy_changes_rows_in_the_first_database_that_may_be_used(storage, monkeypatch, lines):
     storage.play()
     storage.register("a"), storage.register("b"), storage.play(1)
     urls, queries = storage.child.config.storage.urls, storage.process.queries
@@ -822,9 +948,19 @@ def test_a_policy_changes_rows_in_the_first_database_that_may_be_used(storage, m
     job = Job(StorageQuery(Kind.QUERY, 0, 0, []), "SELECT username FROM location", {}, 0.0)
     assert queries.answer(readers, job, 60.0)[1][1:] == [[b"b"]]
     queries.databases[0].breaker.allowed = True
+    readers[0].database.breaker.failed(inf)
+    assert queries.answer(readers, job, 60.0)[1][1:] == [[b"b"]], "the first one is away"
+    assert queries.answer(readers, job._replace(statement="SELECT x"), 60.0) == (Status.FAILED, [])
+    unknown = job._replace(statement="SELECT :name", values={"name": "\ud800"})
+    assert queries.answer(readers, unknown, 60.0) == (Status.ANSWERED, []), (
+        "no row has such letters"
+    )
+    assert sum('query refused kind=policy error="no such' in line for line in lines) == 2
     event.listen(writers[0].database.engine, "commit", lose_connection, once=True)
     assert change("DELETE FROM location") == (Status.UNAVAILABLE, [])
     assert storage.users(database=1) == {"b"}, "nobody knows whether it was done in the first"
+    writers[0].database.breaker.retry_at = inf
+    assert change("UPDATE location SET cseq = 9")[1] == [[b"count"], [b"1"]], "now it is away"
     queries.databases[0].breaker.allowed = False
     storage.ask(Kind.SET_DATABASE, 1, 0, 0)
     assert change("DELETE FROM location") == (Status.UNAVAILABLE, [])
@@ -969,6 +1105,30 @@ def test_it_follows_workers_to_their_end_and_notes_where_all_is(
     assert (farewell_of(child.tables.location)[0] > 0) == leaves
 
 
+def test_each_time_that_it_is_woken_it_shows_that_it_lives_and_wakes_others(storage, monkeypatch):
+    child, done, tables = storage.child, [], storage.child.tables
+    storage.play()
+    bell = storage.process.wake_fd = os.eventfd(1, os.EFD_NONBLOCK)
+    events = iter(([(bell, select.POLLIN)], [(child.stop_fd, select.POLLIN)]))
+
+    def sleep(_: float) -> list[tuple[int, int]]:
+        done.append("sleep")
+        return next(events)
+
+    monkeypatch.setattr(Child, "beat", lambda _: done.append("beat"))
+    monkeypatch.setattr(
+        select, "poll", lambda: SimpleNamespace(register=lambda *_: None, poll=sleep)
+    )
+    child.readers = SimpleNamespace(wake=lambda: done.append("wake"))
+    tables.slots.release(3)  # the last worker
+    assert storage.process.serve() == 0
+    assert done == ["beat", *2 * ("beat", "wake", "sleep"), "beat"]
+    assert not tables.changes.sleeps(READER_STORAGE)
+    with pytest.raises(BlockingIOError):  # or it would never sleep again
+        os.eventfd_read(bell)
+    os.close(bell)
+
+
 @pytest.mark.parametrize(
     ("settings", "is_woken"),
     [({}, True), ({"mode": BACK}, False), ({"mode": BACK, "calls": "realtime"}, True)],
@@ -1004,7 +1164,7 @@ def test_what_is_stored_from_the_next_start_on_is_not_taken_for_removed(storage,
     assert storage.users("dialog", "callid") == {"call-1"}
 
 
-def test_an_address_that_comes_has_the_rows_read_again(storage, monkeypatch):
+def test_an_address_that_comes_has_the_rows_read_again(storage, monkeypatch, lines):
     """Another server had it until now, and has written some. Linked ones have said so before."""
     storage.play()
     child, arrivals, found = storage.child, storage.process.arrivals, []
@@ -1016,6 +1176,7 @@ def test_an_address_that_comes_has_the_rows_read_again(storage, monkeypatch):
         storage.play(1)
         found.append(child.tables.location.count)
     assert found == [0, 0, 3, 3]
+    assert sum("address came address=" in line for line in lines) == 1
     monkeypatch.setattr(Config, "replicates", lambda *_: True)
     assert process.Arrivals(child, storage.process.stores)._watch is None
 
