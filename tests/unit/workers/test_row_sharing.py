@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import os
 import queue
 import sqlite3
 import time
@@ -15,15 +16,21 @@ import pytest
 
 from proxy.routing.auth.answer_cache import FOUND
 from proxy.routing.auth.user_questions import AliasQuestion, UrisQuestion
-from proxy.storage.kinds import Kind
+from proxy.storage.kinds import Kind, StorageQuery
+from proxy.storage.provisioned import BUCKETS
+from proxy.storage.row_messages import Answer, decode, encode_answer, encode_root
 from tests.unit.workers.test_live_settings import with_one
 from workers.cached_answers import cache_of, kept_under
 from workers.child import Child
 from workers.clocks import wall_ms
 from workers.internal_messages import InternalMessage
+from workers.mailbox import Mailbox
 from workers.settings.sections import Config
+from workers.storage import provisioning
+from workers.storage.database import BadStatement
 from workers.storage.provisioned_table import PAGE
-from workers.storage.provisioning import EVERYBODY, RowThread, _traces
+from workers.storage.provisioning import EVERYBODY, WAITING, Provisioning, RowThread, _traces
+from workers.storage.reachable import Unavailable
 from workers.storage.row_readers import MANY, RowReaders
 from workers.storage.setup import create
 from workers.storage.subscribers import add_user
@@ -67,12 +74,14 @@ def talk(one: Side, other: Side) -> None:
         one.turn(other), other.turn(one)
 
 
-def test_what_was_written_on_one_node_is_read_anew_on_the_other(child, tmp_path):
+def test_what_was_written_on_one_node_is_read_anew_on_the_other(child, tmp_path, lines):
     one, other = Side(child, tmp_path, 1), Side(child, tmp_path, 2)
     add_user(one.url, "alice", "example.com", "example.com", "secret")
     talk(one, other)
     assert one.changes == other.changes == [{"subscriber": [["alice", "example.com"]]}]
     assert one.thread._rows.known.root == other.thread._rows.known.root
+    for said in ("rows written here subscriber=1", "rows of another node node=1 subscriber=1"):
+        assert sum(said in line for line in lines) == 1
     fewer = Side(child, tmp_path, 1, "domain")
     assert [*fewer.thread._rows.known.tables] == ["domain"], "others are shared no more"
 
@@ -105,6 +114,72 @@ def test_who_shares_other_tables_is_named_once_and_heard_once_it_shares_the_same
     same = Side(child, tmp_path, 2)
     talk(one, same)
     assert one.changes == [{"subscriber": [["alice", "example.com"]]}]
+    talk(one, Side(child, tmp_path, 2, "subscriber"))
+    assert sum("node shares other tables node=2" in line for line in lines) == 2
+
+
+def test_when_a_node_tells_what_it_has_and_when_it_asks(child, tmp_path, monkeypatch):
+    side, clock = Side(child, tmp_path, 1), SimpleNamespace()
+    monkeypatch.setattr(provisioning, "time", clock)
+    mark = side.thread._mark
+    same, other, third = (encode_root(mark, n) for n in (side.thread._rows.known.root, 5, 6))
+    part, last = (encode_answer(mark, Answer({}, [], following)) for following in (77, 0))
+    for second, heard, tells, asks in (
+        (100.0, same, True, []),
+        (101.9, other, False, [0]),
+        (102.0, other, True, []),  # the answer may be on its way
+        (104.8, other, True, []),
+        (105.0, other, False, [0]),  # it was lost
+        (105.0, part, False, [77]),
+        (105.0, other, False, []),
+        (105.0, last, False, []),
+        (164.0, other, True, []),  # it has had nothing for us
+        (165.0, other, False, [0]),
+        (165.0, last, False, []),
+        (165.0, third, False, [0]),  # but now it may
+    ):
+        clock.monotonic = lambda second=second: second
+        side.heard.put((2, heard)), side.thread._turn()
+        told = [(node, decode(message)[2]) for node, message in side.said]
+        assert [said[0] for node, said in told if node == 2] == asks, second
+        assert len(told) - len(asks) == tells, second
+        side.said.clear()
+    add_user(side.url, "alice", "example.com", "example.com", "secret")
+    for second, said in ((165.5, 0), (166.0, 2), (166.5, 0)):  # it looks once a second
+        clock.monotonic = lambda second=second: second
+        side.heard.put((2, b"?")), side.thread._turn()
+        assert len(side.said) == said
+        side.said.clear()
+
+
+def test_a_thread_outlives_the_troubles_of_its_database(child, tmp_path, lines):
+    thread, done = Side(child, tmp_path, 1).thread, []
+    troubles = iter((Unavailable(), None, BadStatement("no"), None, SystemExit()))
+
+    def step(name: str) -> None:
+        done.append(name)
+        if trouble := next(troubles):
+            raise trouble
+
+    thread._rows.load, thread._turn = lambda _: step("load"), lambda: step("turn")
+    thread._rest = done.append
+    with pytest.raises(SystemExit):
+        thread.work()
+    assert done == ["load", 5.0, "load", "turn", 60.0, "turn", "turn"]
+    assert "rows not shared reason=no" in lines[-1]
+
+
+def test_what_passes_between_the_thread_and_the_process(child):
+    changes, child.clusterer, bell = [], Mailbox.open(4_096), os.eventfd(0, os.EFD_NONBLOCK)
+    between = Provisioning(child, SimpleNamespace(changed=changes.append), bell)
+    for _ in range(WAITING + 1):
+        between.hear(StorageQuery(Kind.ROWS, 0, 258, [b"heard"]))
+    assert (between._heard.qsize(), between._heard.get()) == (WAITING, (258, b"heard"))
+    between._hand_over({"domain": [["a"]]}), between._hand_over((258, b"said"))
+    between.deliver()
+    assert (changes, os.eventfd_read(bell)) == ([{"domain": [["a"]]}], 2)
+    assert child.clusterer.take(9) == [bytes((InternalMessage.ROWS, 2, 1)) + b"said"]
+    os.close(bell)
 
 
 def in_database(side: Side, statement: str) -> list[tuple[Any, ...]]:
@@ -126,7 +201,7 @@ def test_a_row_that_was_changed_on_one_node_is_changed_in_its_place_on_the_other
             assert found == [(number, "a.example", attrs)]
 
 
-def test_a_table_that_is_filled_anew_is_empty_nowhere_else(child, tmp_path):
+def test_a_table_that_is_filled_anew_is_empty_nowhere_else(child, tmp_path, lines):
     side, now, found = Side(child, tmp_path, 1, "domain"), wall_ms(), []
     numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 21)"
     in_database(side, f"INSERT INTO domain (domain) {numbers} SELECT i || '.example' FROM n")
@@ -136,6 +211,7 @@ def test_a_table_that_is_filled_anew_is_empty_nowhere_else(child, tmp_path):
         gone = side.thread._rows.look(now + 1_000 * seconds)
         found.append(len(gone.get("domain", ())))
     assert found == [0, 0, 21]
+    assert sum("many rows are gone table=domain rows=21" in line for line in lines) == 1
 
 
 def test_what_cannot_be_shared_keeps_no_other_row_out(child, tmp_path, lines):
@@ -157,7 +233,7 @@ def test_what_cannot_be_shared_keeps_no_other_row_out(child, tmp_path, lines):
     assert sorted(filter(None, told)) == ["domain ", "domain ", "keyless"]
 
 
-def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path):
+def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatch):
     one, other = Side(child, tmp_path, 1), Side(child, tmp_path, 2)
     numbers = (
         f"WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i <= {2 * PAGE})"
@@ -165,6 +241,14 @@ def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path):
     in_database(one, f"INSERT INTO domain (domain) {numbers} SELECT i || '.example' FROM n")
     talk(one, other)
     assert in_database(other, "SELECT COUNT(*) FROM domain") == [(2 * PAGE + 1,)]
+    monkeypatch.setattr(provisioning, "PAGE", 100)
+    monkeypatch.setattr(provisioning, "MESSAGE_BYTES", 1)
+    rows = one.thread._rows
+    assert Side(child, tmp_path, 1).thread._rows.known.tables == rows.known.tables, "after a start"
+    first = rows.answer(0, [0] * BUCKETS)
+    second = rows.answer(first.following, [0] * BUCKETS)
+    assert 0 < first.following < second.following, "an answer has to pass between processes"
+    assert not [each for each in first.records if each in second.records]
 
 
 @pytest.fixture
