@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from collections.abc import Awaitable, Callable
 from select import select
 from struct import unpack_from
@@ -22,6 +23,7 @@ from proxy.routing.questions.http_lookup import (
     UNREACHABLE,
     HttpQuestion,
 )
+from workers.child import Child
 from workers.lookups.process import ALARM_S, Asker
 from workers.mailbox import Mailbox
 from workers.settings.push import PushSettings
@@ -42,6 +44,10 @@ def play(child: Any) -> Play:
     async def serve(request: web.Request) -> web.Response:
         if request.path == "/away":
             raise web.HTTPFound("/5")
+        if request.path == "/plain":
+            said = (request.headers["User-Agent"], request.headers["Accept-Encoding"])
+            status = 200 if said == ("sipherd", "identity") else 400
+            return web.Response(status=status, body=b"x", headers={"Content-Encoding": "gzip"})
         if request.path == "/posted":
             is_ours = (request.method, request.content_type) == ("POST", "text/x")
             return web.Response(status=201 if is_ours else 400)
@@ -115,6 +121,26 @@ def test_it_rests_until_a_worker_asks(play):
     assert play(ask) == [(1, 200, ANSWERED)]
 
 
+def test_it_lives_unpacks_nothing_and_ends_without_waiting_for_a_web_server(play, monkeypatch):
+    """What is packed may be of any size."""
+    beats = []
+    monkeypatch.setattr(Child, "beat", lambda _: beats.append(1))
+    monkeypatch.setattr("workers.lookups.process.TURN_S", 0.001)
+
+    async def ask(asker: Asker, url: str) -> None:
+        asker.child.stop_fd = asker.child.parent_fd = stop = os.eventfd(0)
+        asker.mailbox.put(HttpQuestion(1, 1, 30_000, f"{url}plain").encode())
+        serving = asyncio.create_task(asker.serve())
+        while len(beats) < 2 or asker.tasks:
+            await asyncio.sleep(0)
+        asker.tasks.add(endless := asyncio.create_task(asyncio.Event().wait()))
+        os.eventfd_write(stop, 1)
+        assert (await serving, endless.cancelled()) == (0, True)
+        os.close(stop)
+
+    assert play(ask) == [(1, 200, ANSWERED)]
+
+
 def test_a_worker_that_is_busy_gets_its_answers_later(play):
     sent = []
 
@@ -125,13 +151,14 @@ def test_a_worker_that_is_busy_gets_its_answers_later(play):
         inbox = asker.child.tables.inbox(1)
         early = [unpack_from("<Q", data, 1)[0] for *_, data in inbox.pop(100_000)]
         assert early == sent[:-1]
+        assert asker.repeating
         while asker.repeating:
             await asyncio.sleep(0)
 
     assert play(ask) == [(len(sent) - 1, 200, ANSWERED)]
 
 
-def test_what_a_worker_hears_of_a_question(play):
+def test_what_a_worker_hears_of_a_question(play, lines):
     """Nobody is sent on to what only this machine reaches."""
     questions = {
         ("300", None): (200, ANSWERED),  # bytes, as many as the settings allow
@@ -150,6 +177,7 @@ def test_what_a_worker_hears_of_a_question(play):
             await asker.ask(question, asker.session)
 
     assert [said[1:] for said in play(ask)] == list(questions.values())
+    assert sum("look-up failed" in line for line in lines) == 1
 
 
 def test_what_comes_of_a_push(play):

@@ -89,7 +89,7 @@ def counted(child, column: int) -> int:
 
 
 @pytest.mark.parametrize("status", [400, 413, 422])
-def test_one_event_that_is_refused_stops_no_other(child, outbox, receiver, send, status):
+def test_one_event_that_is_refused_stops_no_other(child, outbox, receiver, send, lines, status):
     add(outbox, range(1, 41))
     outbox.add(b"%032x" % 41, b'{"type":"poison"}')
     add(outbox, range(42, 61))
@@ -99,6 +99,7 @@ def test_one_event_that_is_refused_stops_no_other(child, outbox, receiver, send,
     assert outbox.backlog == 0
     assert [count for _, _, count in receiver.asked[-4:]] == [2, 4, 8, 4]  # more again
     assert (counted(child, WEBHOOK_EVENTS), counted(child, WEBHOOK_DROPPED)) == (59, 1)
+    assert any(f"event refused by the webhook id={41:032x} code={status}" in each for each in lines)
 
 
 def test_an_event_that_was_refused_in_a_bad_moment_is_sent_again(child, outbox, receiver, send):
@@ -133,6 +134,7 @@ def test_who_answers_again_is_asked_at_once_the_next_time(child, outbox, receive
     assert counted(child, WEBHOOK_FAILURES) == 9
     assert counted(child, WEBHOOK_WAITING) == 40, "at the last look"
     assert "webhook answers again waiting=24" in lines[-1]
+    assert sum("webhook fails code=503" in line for line in lines) == 4, "each sender says it once"
 
 
 @pytest.mark.parametrize("accepts", [False, True])
@@ -165,7 +167,9 @@ def test_what_found_no_room_is_counted(child, outbox, receiver, send, lines):
     send(3)
     assert receiver.taken == waiting[:32]
     assert counted(child, WEBHOOK_DROPPED) == 9_000 - len(waiting)
-    assert any("events lost for the webhook" in line for line in lines)
+    assert any(
+        f"events lost for the webhook events={9_000 - len(waiting)}" in each for each in lines
+    )
 
 
 def test_a_batch_is_no_larger_than_a_web_server_takes(child):
