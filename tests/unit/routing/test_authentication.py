@@ -316,6 +316,7 @@ def test_an_alias_may_be_registered_and_a_uri_too(here: GuardedWorld, alice: Pho
 
 def test_a_name_may_have_its_domain_behind_it(here: GuardedWorld, alice: Phone) -> None:
     """However that is written, and though the phone has hashed the name alone."""
+    here.database.domains = [b"example.com"]
     given = alice.asked()[0]
     names = {b"alice@Example.COM": 200, b"alice@else.example": 401, b"nobody@example.com": 401}
     for nc, (name, status) in enumerate(names.items(), 1):

@@ -90,6 +90,14 @@ def test_a_source_that_is_away(kit):
     assert kit.count("policy:asked") == 3, "each time it is left in peace for a moment"
 
 
+def test_a_source_that_is_slow_is_not_waited_for(tmp_path):
+    (script := tmp_path / "slow.py").write_text(POLICY.replace("sleep(0.5)", "sleep(9)"))
+    kit = PolicyKit(script)
+    kit.web.answers["http://192.0.2.80/"] = (200, b"")
+    log_in(kit, "alice")
+    assert (status(kit.advance(2.1)), kit.count("sipherd:auth_fetch_failures")) == (503, 1)
+
+
 def test_an_error_spoils_one_question_alone(kit):
     log_in(kit, "broken")
     assert status(kit.advance(0.6)) == 503
@@ -114,6 +122,8 @@ def test_a_hash_stands_in_the_column_of_its_kind(password, hashes):
     assert rows_of(question, password)[0][3:6] == hashes
     with pytest.raises(ValueError, match="1 to 256 bytes"):
         rows_of(question, b"p" * 257)
+    with pytest.raises(TypeError, match="a password is a text, not bytearray"):
+        rows_of(question, bytearray(password))
 
 
 def test_what_is_no_find_password(tmp_path):

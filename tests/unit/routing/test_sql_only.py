@@ -19,6 +19,7 @@ from workers.storage_client import StorageResult
 
 ALICE, BOB = address("192.0.2.1:5060"), address("192.0.2.2:5060")
 AWAY = StorageResult(Status.UNAVAILABLE, [])
+CUT_SHORT = StorageResult(Status.FAILED, [[b"200", b"OK", b""]])
 
 
 class Node(World):
@@ -49,7 +50,7 @@ def node(tmp_path: Path) -> Node:
 
 
 def test_a_phone_is_registered_by_the_database(node):
-    register = node.alice.register()
+    register = node.alice.register().replace(b"REGISTER sip:", b"REGISTER sip:alice@")
     assert node.deliver(register, ALICE) == node.deliver(register, ALICE) == []
     ((kind, fields, _),) = node.asked
     assert (kind, fields) == (Kind.REGISTER, [register, ALICE.sockaddr, b"192.0.2.100:5060"])
@@ -59,7 +60,7 @@ def test_a_phone_is_registered_by_the_database(node):
     assert answer.header("Contact") == "<sip:alice@192.0.2.1:5060>;expires=60"
 
 
-@pytest.mark.parametrize("result", [AWAY, LATE, StorageResult(Status.ANSWERED, [])])
+@pytest.mark.parametrize("result", [AWAY, LATE, StorageResult(Status.ANSWERED, []), CUT_SHORT])
 def test_without_the_database_nobody_is_registered(node, result):
     node.deliver(node.alice.register(), ALICE)
     (answer,) = node.answer(result)
@@ -87,6 +88,9 @@ def test_who_is_called_is_looked_up_each_time(node):
     assert len(node.asked) == 2
     (answer,) = node.answer(StorageResult(Status.ANSWERED, []))
     assert answer.message.status == 404, "he has left meanwhile"
+    node.call("sip:bob@example.com")
+    (answer,) = node.answer(StorageResult(Status.ANSWERED, [[b"no record"]]))
+    assert (answer.message.status, node.location.count) == (404, 0)
 
 
 def test_a_policy_that_forgets_to_answer_is_found_out_here_too(tmp_path):

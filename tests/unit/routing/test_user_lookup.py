@@ -75,6 +75,18 @@ def test_a_new_password_holds_while_another_worker_asks_for_it(workers):
     assert (statuses(first), statuses(second)) == ([200, 200], [200])
 
 
+def test_what_is_about_to_run_out_is_asked_for_by_one_worker(workers):
+    assert Phone(workers[0], b"alice", b"wonderland").register() == 200
+    workers[0].database.silent = True
+    for seconds in (500, 200):  # and what has run out while the database is away
+        for world in workers:
+            users = world.auth.user_lookup
+            users.is_away() if seconds == 200 else users.is_back()
+            world.wait(seconds)
+            assert users.known(world.auth.question(b"alice", b"example.com", b"example.com"))
+    assert len(workers[0].database.asked) == 3
+
+
 @pytest.mark.parametrize(("state", "status"), [(FOUND, 503), (ABSENT, 401)])
 def test_an_answer_for_which_there_was_no_room(workers, state, status):
     """A phone must not forget its password for that."""
@@ -103,6 +115,7 @@ def test_whoever_has_waited_in_vain_tells_the_other(workers):
     assert [one.message.status for one in first.wait(2)] == [503]
     assert first.auth.user_lookup.away
     assert not second.auth.user_lookup.away
+    assert first.told == [b"\3sexample.com\0alice"]
     pass_on(first, second)
     assert second.auth.user_lookup.away
     first.told.clear()
@@ -230,6 +243,9 @@ def test_a_database_that_is_slow_is_not_away_and_its_late_answers_count(workers)
     assert (statuses(first), statuses(second)) == ([503], [503])
     assert not first.auth.user_lookup.away
     assert not second.auth.user_lookup.away
+    second.auth.user_lookup.is_away(), pass_on(first, second)
+    assert second.auth.user_lookup.away, "nor is silence a sign that it is back"
+    second.auth.user_lookup.is_back()
     first.database.answer()
     for world in workers:
         alice = Phone(world, b"alice", b"wonderland")

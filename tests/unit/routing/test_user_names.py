@@ -38,6 +38,8 @@ def alice(here: GuardedWorld) -> Phone:
         (b"REGISTER", b"sip:example.com", b"example.com", False),
         (b"INVITE", b"sip:bob@example.com;user=phone", b"sip:bob@example.com", True),
         (b"INVITE", b"sip:%2B49@example.com", b"sip:+49@example.com", True),
+        (b"INVITE", b"sip:bob@192.0.2.77;user=phone", b"sip:bob@192.0.2.77", True),
+        (b"INVITE", b"tel:+49900", b"tel:+4930", False),
         (b"INVITE", b"sip:0900@example.com", b"sip:bob@example.com", False),
         (b"INVITE", b"sip:0900@example.com", b"sip:example.com", False),
         (b"INVITE", b"sip:bob@example.org", b"sip:bob@example.com", False),
@@ -179,10 +181,15 @@ def test_an_alias_leads_to_a_user_of_another_domain_and_not_to_his_namesake(tmp_
 def test_an_alias_of_who_is_one_user_in_all_domains(tmp_path):
     domains = (b"example.com", b"example.org")
     here = GuardedWorld(tmp_path, realm=b"example.com", domains=domains, use_domain=False)
-    here.database.aliases[b"sales", b"example.org"] = (b"alice", b"example.com")
-    phone, to = Phone(here, b"alice", b"wonderland"), b"sip:sales@example.org"
-    line = phone.answering(phone.asked(to=to)[0])
-    assert phone.send(headers=line, to=to)[-1].status == 200
+    phone = Phone(here, b"alice", b"wonderland")
+    for alias, user, status in (
+        (b"sales", (b"alice", b"example.com"), 200),
+        (b"boss", (b"bob", b"example.com"), 403),
+        (b"partner", (b"alice", b"elsewhere.example"), 403),
+    ):
+        here.database.aliases[alias, b"example.org"], to = user, b"sip:%b@example.org" % alias
+        line = phone.answering(phone.asked(to=to)[0])
+        assert phone.send(headers=line, to=to)[-1].status == status
 
 
 # -------------------------------------------------------------------------------------------------

@@ -62,17 +62,21 @@ def test_a_subscriber_is_what_stands_for_the_password():
         assert [subscriber.ha1_in(kept, kind) for kind in range(3)] == [found, *NOBODY[1:]]
 
 
+ALIKE = ((b"a", b"bc"), (b"ca", b"b"), (b"a", b"c"))
+
+
 def test_questions_of_different_kinds_are_kept_apart():
     keys = {
         AliasQuestion(b"a", b"b").key,
         AliasQuestion(b"b", b"a").key,
+        *(kind(*two).key for kind in (UrisQuestion, AliasQuestion) for two in ALIKE),
         UrisQuestion(b"a", b"b").key,
         SubscriberQuestion(b"a", b"b", b"b", use_domain=True, calculate_ha1=True).key,
         SubscriberQuestion(b"a", b"b", b"c", use_domain=True, calculate_ha1=True).key,
         SubscriberQuestion(b"a", b"d", b"c", use_domain=True, calculate_ha1=True).key,
         SubscriberQuestion(b"a", b"b", use_domain=True, calculate_ha1=True, full_name=b"a@b").key,
     }
-    assert len(keys) == 7
+    assert len(keys) == 13
 
 
 @pytest.mark.parametrize(
