@@ -22,7 +22,10 @@ def domains():
         hosts=[b"sip1.example.net", b"example.org"],
     )
     listed = (b" Listed.NET. ", None, b"0"), (b"192.0.2.9", None, b""), (None, b"", b"1")
-    made.replace([*listed, (b"sub.net", b"x", b"1")])
+    made.replace(
+        [*listed, (b"sub.net", b"x", b"1"), (b"null.net", None, None), (b"no.net", b"", b"")]
+    )
+    assert b"" not in made.served
     return made
 
 
@@ -37,6 +40,8 @@ def domains():
         (b"a.b.sub.net.", b"a.b.sub.net"),
         (b"xsub.net", None),
         (b"a.listed.net", None),
+        (b"a.null.net", None),
+        (b"a.no.net", None),
         (b"a.example.com", None),
         (b"net", None),
         (b"pbx1", b"pbx1"),  # a name may end in a digit

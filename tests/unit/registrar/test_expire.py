@@ -60,8 +60,13 @@ def test_nobody_wins_for_ever(registrar):
 
 def test_an_unreadable_record_is_removed(registrar):
     registrar.table.commit(AOR, 0, b"garbage", NOW, 1)
+    table = registrar.table
+    table.overtake, table.times = (
+        lambda: table.commit(AOR, table.snapshot(AOR)[1], b"more", NOW, 1),
+        1,
+    )
     assert expire(registrar.table, AOR, alone(1, NOW), registrar.faults) == 0
-    assert registrar.faults.corrupt == 1
+    assert registrar.faults.corrupt == 2
     assert registrar.table.count == 0
 
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import gc
+
 import pytest
 
 from proxy.constants import TCP, TLS, WS, WSS
+from proxy.limits.bounds import REMEMBERED_BYTES
 from proxy.registrar.lookup import lookup, registered, target_for
 from proxy.sip.address import address_by
 from tests.unit.registrar.conftest import AOR, LISTENER, NOW, Registrar
@@ -63,10 +66,11 @@ def test_one_flow_of_a_phone_at_a_time(registrar):
         registrar.register(flow, cseq=number, now=NOW + number)
     registrar.register(b"Contact: <sip:b@h4>;reg-id=1", call_id=b"c2")  # no instance, so no flow
     registrar.register(b"Contact: <sip:c@h5>;reg-id=1;+sip.instance=another", call_id=b"c3")
+    registrar.register(b"Contact: <sip:d@h6>", call_id=b"c4")
     newest, *others = lookup(registrar.table, AOR, "INVITE", NOW)
     assert newest.uri == b"sip:a@h3"
     found = [(each.uri, each.other_flow) for each in others]
-    assert found == [(b"sip:b@h4", None), (b"sip:c@h5", None)], "other phones ring as well"
+    assert found == [(b"sip:b@h4", None), (b"sip:c@h5", None), (b"sip:d@h6", None)], "they ring too"
     assert newest.other_flow.uri == b"sip:a@h2"
     assert newest.other_flow.other_flow.uri == b"sip:a@h1"
 
@@ -116,3 +120,16 @@ def test_methods(registrar, method, found):
     registrar.register(b"Contact: <sip:all@h1>")
     registrar.register(b"Contact: <sip:some@h2>", b"Allow: INVITE, ACK, BYE", call_id=b"c2")
     assert uris(registrar, method) == found
+
+
+def test_phones_that_invent_methods_take_no_memory(registrar):
+    rules, most = registrar.rules, 0
+    invite = rules.methods_of(b"INVITE")
+    fields = vars(rules).values() if hasattr(rules, "__dict__") else gc.get_referents(rules)
+    (known,) = (each for each in fields if isinstance(each, dict))
+    assert rules.methods_of(b"INVITE".ljust(REMEMBERED_BYTES + 1)) == invite
+    assert known == {b"INVITE": invite}
+    for number in range(1_100):
+        assert rules.methods_of(b"INVITE,X%d" % number) & invite
+        most = max(most, len(known))
+    assert most == 1_024

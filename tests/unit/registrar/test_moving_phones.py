@@ -39,6 +39,12 @@ def test_a_flow_is_known_by_instance_and_reg_id(registrar):
     assert [b.reg_id for b in registrar.bindings()] == [1]
 
 
+def test_a_contact_becomes_a_flow_beside_another(registrar):
+    registrar.register(C1 + b";reg-id=1;" + INSTANCE, C2)
+    registrar.register(C2 + b";reg-id=2;" + INSTANCE, cseq=2)
+    assert [(b.contact, b.reg_id) for b in registrar.bindings()] == [(URI1, 1), (URI2, 2)]
+
+
 def test_without_an_instance_a_reg_id_names_no_flow(registrar):
     registrar.register(C1 + b";reg-id=1")
     registrar.register(C2 + b";reg-id=1", cseq=2, call_id=b"another")

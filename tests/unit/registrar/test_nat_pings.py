@@ -145,6 +145,7 @@ def test_who_misses_three_is_called_last_until_it_speaks(registrar):
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == 1000
     (ping,) = clock.play(INTERVAL, answering=False)
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == -1
+    assert 0 <= clock.now_ms - (registrar.bindings()[0].version >> 16) <= (INTERVAL + 1) * 1_000
     clock.pings.answered(parse(ping[0]).branch, clock.now_ms)
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == 1000
     clock.play(4 * INTERVAL, answering=False)
@@ -168,6 +169,7 @@ def test_who_is_silent_goes_when_its_refresh_is_overdue(registrar):
     assert len(registrar.bindings()) == 1
     assert clock.play(2 * INTERVAL, answering=False) == []
     assert registrar.bindings() == []
+    assert registrar.clock.last >> 16 > (NOW + 7120) * 1_000, "as other nodes are told of it"
 
 
 @pytest.mark.parametrize("active", [True, False])
@@ -177,6 +179,13 @@ def test_in_a_cluster_the_active_node_pings(registrar, active, tmp_path):
     page = ClusterPage.create(None, 1, ("vip",))
     page.set_tag(b"vip", 1, active)
     assert len(Round(registrar, page).play(2 * INTERVAL)) == int(active)
+
+
+@pytest.mark.parametrize(("node", "pings"), [(7, 1), (8, 0)])
+def test_without_a_tag_each_node_pings_its_own(registrar, node, pings):
+    registrar.use(node=7, replicated=True)
+    registrar.register(CONTACT)
+    assert len(Round(registrar, ClusterPage.create(None, node, ())).play(2 * INTERVAL)) == pings
 
 
 def test_answers_to_others(registrar):

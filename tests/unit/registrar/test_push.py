@@ -73,6 +73,21 @@ def test_a_phone_with_a_token_may_have_two_flows(phones):
     assert [each.reg_id for each in phones.bindings()] == [1, 2]
 
 
+def test_the_instance_names_only_who_has_a_token_and_gives_none(phones):
+    """Of a phone with several lines, each may have its own."""
+    instance, place = b';+sip.instance="<urn:uuid:A>"', b"10.0.0.7:5060"
+    lines = {b"a": b"", b"b": PARAMS, b"c": PARAMS + b"ff"}
+    for user, params in lines.items():
+        phones.register(
+            contact(place, params, instance).replace(b"103", user), EXPIRES, call_id=user
+        )
+    assert [each[4:5] for each in phones.contacts()] == [*lines]
+    phones.source = Address.parse(b"203.0.113.9", 50_000)
+    gone = contact(b"10.9.9.9:5060", b";pn-provider=apns", instance)
+    phones.register(gone, b"Expires: 0", call_id=b"another")
+    assert [each[4:5] for each in phones.contacts()] == [b"a", b"c"]
+
+
 def test_a_removal_without_the_token(phones):
     phones.register(contact(), EXPIRES)
     phones.register(contact(params=b";pn-provider=apns"), b"Expires: 0", cseq=2)
@@ -244,6 +259,7 @@ def test_each_form_of_tokens_that_linphone_registers(param, prid, call, message)
         (b"apns org.example.voip.dev BB", ("apns.dev", "org.example.voip", "BB")),
         (b"apns org.example.voip BB", ("apns", "org.example.voip", "BB")),
         (b"apns.dev TEAM123456.a.voip BB:voip", ("apns.dev", "TEAM123456.a.voip", "BB")),
+        (b"apns TEAM123456.a.voip AA:remote&BB", ("apns", "TEAM123456.a.voip", "BB")),
         (b"apns org.example.prod AA", ("apns", "org.example", "AA")),
         (b"apns TEAM123456.org.example.dev AA", ("apns", "TEAM123456.org.example.dev", "AA")),
         (b"fcm 123456789 c:A_-9", ("fcm", "123456789", "c:A_-9")),
@@ -258,8 +274,9 @@ def test_tokens_from_before_the_rfc_and_of_others(token, wanted):
 def test_a_phone_whose_token_is_void_lives_no_longer_than_others(phones, asked, left):
     phones.register(contact(), b"Expires: %d" % asked)
     (before,) = phones.bindings()
+    untouched = phones.table.snapshot(AOR)
     phones.editor.forget_token(AOR, TOKEN + b"ff", NOW * 1_000)
-    assert phones.bindings() == [before], "it is another phone's"
+    assert phones.table.snapshot(AOR) == untouched, "it is another phone's"
     phones.editor.forget_token(AOR, TOKEN, NOW * 1_000)
     (after,) = phones.bindings()
     assert after.version > before.version

@@ -170,6 +170,18 @@ def test_a_brief_record_is_of_a_refresh():
     assert FORM.restored(FORM.brief(moved, FORM.rest(moved)), ours) is None
 
 
+def test_what_is_no_brief_record():
+    def brief(*versions: int) -> bytes:
+        record = encode([binding(b"sip:%d" % n, version) for n, version in enumerate(versions)])
+        return FORM.brief(record, FORM.rest(record))
+
+    good = brief(1, 2)
+    empty = b"\2\0\0\0" + (16).to_bytes(4, "little") + bytes(8)
+    fewer, longer = good[:1] + b"\1" + good[2:], good[:4] + bytes([good[4] + 1]) + good[5:]
+    wrong = (brief(1, 0), good[:64] + b"\xff" * 8 + good[72:], empty, b"\2", fewer, longer)
+    assert [FORM.sound(each) for each in (good, *wrong)] == [True] + [False] * len(wrong)
+
+
 def test_lengths_that_lie_are_found_when_a_record_is_restored():
     ours = encode([binding(b"sip:a", 5)])
     brief = bytearray(FORM.brief(ours, FORM.rest(ours)))
@@ -228,6 +240,13 @@ def test_of_too_many_bindings_the_dead_go_first():
     assert len(kept) == MOST_BINDINGS
     assert sum(not one.flags & REMOVED for one in kept) == half
     assert ALL_CONTACTS in [one.contact for one in kept], "or what it removed would come back"
+
+
+def test_of_too_many_of_one_version_all_nodes_keep_the_same_in_the_order_of_their_names():
+    ours = encode([binding(b"sip:%03d" % n, origin=1) for n in range(200)])
+    theirs = encode([binding(b"sip:%03d" % n, origin=2) for n in range(200, 400)])
+    kept = [one.contact for one in decode(FORM.merge(ours, theirs))]
+    assert kept == [b"sip:%03d" % n for n in (*range(MOST_BINDINGS - 200), *range(200, 400))]
 
 
 def test_a_union_that_no_slot_would_hold_keeps_the_live_and_the_newest():

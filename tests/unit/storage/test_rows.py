@@ -305,6 +305,27 @@ def test_columns_of_opensips_alone_come_back():
         assert another["attr"] is None
 
 
+@pytest.mark.parametrize(
+    ("theirs", "flags", "end"),
+    [
+        ({"attr": "a"}, 0, '"_on":"0"}'),
+        ({"attr": "a"}, 6, '"_fl":"6"}'),
+        ({"flags": 4}, 0, '"_on":"0","_fl":"0"}'),
+        ({"flags": 4, "kv_store": '{"ü":1,"b":2}'}, 6, '"_fl":"6","\\u00fc":1,"b":2}'),
+    ],
+)
+def test_nothing_but_what_opensips_has_said_is_added_to_a_row(theirs, flags, end):
+    kept, binding = KeptParts(), Fresh.binding()
+    binding.flags = flags
+    row = location_row(AOR, binding, 7, as_time)
+    kept.note(AOR, row | {"kv_store": None} | theirs)
+    again = dict(row)
+    kept.restore(AOR, [again])
+    assert again["kv_store"].endswith(end)
+    assert again == row | theirs | {"kv_store": again["kv_store"]}
+    assert reader().binding(again)[1].flags == flags
+
+
 def test_keys_of_others_are_told_from_ours():
     theirs = {"color": 7, "_mood": "calm", "xcontact": "b"}
     row = location_row(AOR, Fresh.binding(), 7, as_time)
@@ -340,6 +361,8 @@ def test_what_a_column_would_lose_is_kept_beside_it(value, is_whole):
     row = location_row(AOR, binding, 7, as_time)
     row["user_agent"] = row["user_agent"].rstrip(" ")
     assert reader().binding(row)[1].user_agent == value
+    assert "\\u0000" not in row["kv_store"]
+    assert '", "' not in row["kv_store"], "OpenSIPS writes it without blanks"
 
 
 def test_a_phone_without_q_has_none_in_its_row():
@@ -442,11 +465,11 @@ def test_a_refresh_says_what_the_row_has_and_will_have(table):
 
 def test_each_refresh_has_its_own_time_and_what_was_told_stays_known(table):
     known = {}
-    for number in range(2):
+    for number, (version, origin) in enumerate(((5, NODE), (6, 1), (6, NODE), (6, NODE)), -2):
         made = binding()
-        made.version, made.modified = 6, 200 + number
+        made.version, made.origin, made.modified = version, origin, 200 + number
         store(table, made, key=b"%d@x" % number)
-        known[b"%d@x" % number] = KnownRows((number, 5), rest(made), told=3)
+        known[b"%d@x" % number] = KnownRows((number + 2, 5), rest(made), told=3)
     found = sort_out(known, table, known, NODE, str)
     assert [row[4] for row in found.refreshed] == ["200", "201"]
     assert {each.told for each in found.known.values()} == {3}
