@@ -37,6 +37,8 @@ def test_a_new_process_has_no_connections():
     numbers = [table.open(slot, 0, 0, False, 0, SENDER) for slot in range(3)]
     table.end(2)
     assert [flows.takes_answers(number) for number in numbers] == [True] * 3
+    for made_up in (0, 1 << 17 << 32 | 8, 1 << 56 | 8):  # beyond the slots, and the processes
+        assert (flows.is_open(made_up), flows.takes_answers(made_up)) == (False, False)
     for begins in (False, True):
         table.begin() if begins else table.enter(NOBODY)
         assert [flows.is_open(number) for number in numbers] == [False] * 3

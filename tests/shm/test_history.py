@@ -29,6 +29,7 @@ def test_an_event_travels_whole():
     )
     came = Event.decode(event.encode() + b"of a later version")
     assert came == event._replace(phrase=b"x" * 120, duration_ms=0xFFFF_FFFF)
+    assert (came.caller, came.callee) == (b"sip:" + ALICE, b"sip:" + BOB)
     for size in range(len(event.encode())):
         with pytest.raises(ShmError):
             Event.decode(event.encode()[:size])
@@ -102,6 +103,15 @@ def test_a_number_is_found_by_its_last_digits():
     found = set(history.numbers(b"19876"))
     assert found == {b"4930019876@192.0.2.1", b"+119876@x"}
     assert set(history.numbers(b"77777")) == set()
+
+
+def test_so_is_one_that_lies_across_two_parts_of_the_file(monkeypatch):
+    history = History.create(None, SMALLEST)
+    history.add(call(1))
+    at = history.ring.arena.copy(history.ring.at(0), 999).index(b"0111@")
+    for shift in (-1, 2):
+        monkeypatch.setattr("proxy.shm.history.PART", at + shift)
+        assert [*history.numbers(b"0111")] == [ALICE]
 
 
 def test_threads_lead_to_what_nobody_has_a_name_for():

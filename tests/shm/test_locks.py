@@ -17,7 +17,7 @@ from proxy.shm.location_table import LocationTable
 from proxy.shm.nonce_table import NonceTable
 from proxy.shm.repair import examine, mend_locks, scavenge
 from proxy.shm.row_page import RowPage
-from tests.shm.shm_family import run, spawn, wait
+from tests.shm.shm_family import colliding, run, spawn, wait
 
 AT = 4096
 
@@ -104,6 +104,11 @@ def test_locks_of_the_dead_are_taken_over_and_counted(table):
         assert run(hold) == 0
         scavenge(table, 1)
         assert (table.repairs, mend_locks(table)) == (number, 0)
+    (key,) = colliding(table, 1)  # also by who gives a slot back
+    assert table.commit(key, 0, b"v", 1, 1)
+    assert run(holds[1]) == 0
+    assert table.commit(key, table.committed, None, 0, 0)
+    assert (table.repairs, examine(table).leaked) == (3, 0)
 
 
 @pytest.mark.parametrize(

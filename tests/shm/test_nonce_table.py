@@ -73,6 +73,10 @@ def test_the_oldest_makes_room_and_is_not_forgotten_as_used():
     assert table.use(1, NOW_MS, 2, 2, NOW) == FORGOTTEN
     assert table.use(2, NOW_MS + 1, 1, 2, NOW) == REPLAYED  # still known
     assert table.use(98, NOW_MS, 1, 2, NOW) == FORGOTTEN  # as old as the one that went
+    table = fresh(2 * PLACES)
+    for number in range(1, 2 * PLACES + 6):
+        table.use(number, NOW_MS + number, 1, 1, NOW)
+    assert (table.count, table.evicted) == (2 * PLACES, 5), "of all sets"
 
 
 def test_what_has_expired_makes_room_without_a_word():
@@ -101,7 +105,7 @@ def test_a_restart_remembers(tmp_path):
     uses = again.uses(7)
     assert uses is not None
     assert (uses.serial, uses.issued_ms, uses.nc, uses.window) == (7, NOW_MS, 3, 0)
-    assert again.uses(8) is None
+    assert [again.uses(8), again.uses(8), again.uses(7)] == [None, None, uses]
     again.close()
     Path(path).write_bytes(Path(path).read_bytes()[:-512])
     with pytest.raises(ShmError, match="bytes instead"):

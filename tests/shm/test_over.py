@@ -17,8 +17,10 @@ from proxy.shm.cluster_page import ClusterPage
 from proxy.shm.destination_table import DestinationTable
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.draining_calls import DrainingCalls
+from proxy.shm.gateway_table import GatewayTable
 from proxy.shm.inbox import Inbox
 from proxy.shm.location_table import LocationTable
+from proxy.shm.named_words import NamedWords
 from proxy.shm.nonce_table import NonceTable
 from proxy.shm.page import Page
 from proxy.shm.pipe_layout import Timing
@@ -30,8 +32,6 @@ from proxy.shm.shards import Shards
 from proxy.shm.sources import Sources
 from proxy.shm.worker_table import WorkerTable
 
-pytestmark = pytest.mark.compiled
-
 TIMING = Timing(10_000, 10_000, 200, False, 3_600_000)
 KINDS: dict[str, tuple[Callable[[str], Any], Callable[[Arena], Any]]] = {
     "answers": (lambda path: AnswerTable.create(path, 64), AnswerTable.over),
@@ -42,6 +42,7 @@ KINDS: dict[str, tuple[Callable[[str], Any], Callable[[Arena], Any]]] = {
     ),
     "destinations": (lambda path: DestinationTable.create(path, 64), DestinationTable.over),
     "dialogs": (lambda path: DialogTable.create(path, 64), DialogTable.over),
+    "gateways": (lambda path: GatewayTable.create(path, 8), GatewayTable.over),
     "inbox": (lambda path: Inbox.create(path, 4_096), Inbox.over),
     "kept": (DrainingCalls.create, DrainingCalls.over),
     "location": (lambda path: LocationTable.create(path, 64), LocationTable.over),
@@ -54,6 +55,7 @@ KINDS: dict[str, tuple[Callable[[str], Any], Callable[[Arena], Any]]] = {
     "shards": (lambda path: Shards.create(path, 3), Shards.over),
     "slots": (lambda path: ProcessTable.create(path, 4, 3), ProcessTable.over),
     "sources": (lambda path: Sources.create(path, 64, unit=2_000, density=9), Sources.over),
+    "words": (lambda path: NamedWords.create(path, 8), NamedWords.over),
 }
 
 
@@ -67,6 +69,10 @@ def test_nothing_changes_in_what_is_taken_over(tmp_path, name):
     assert type(found) is type(made)
     assert found.arena.size == made.arena.size
     assert path.read_bytes() == before
+    made.arena.put_u64(64, 2 * made.arena.u64(64))  # how much it holds, and the checksum of that
+    made.arena.put_u64(256, made.arena.fold(0, 256, 1))
+    with pytest.raises(ShmError, match="contradicts itself"):
+        over(Arena.inherit(made.arena.descriptor, name))
     made.arena.put_u32(8, 999)  # the number of the layout
     with pytest.raises(ShmError, match=f"{name} has layout version 999"):
         over(Arena.inherit(made.arena.descriptor, name))

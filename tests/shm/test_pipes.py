@@ -165,6 +165,24 @@ def test_a_pipe_whose_counts_are_past_makes_room_and_nothing_is_lost_by_it():
         assert pipes.check(b"%d" % number, 1, SBT, later + 4_000 * number) == ADMITTED
 
 
+def test_a_large_table_is_searched_for_room_a_part_at_a_time():
+    pipes = make(capacity=150)
+    for number in range(149):
+        assert pipe_view.declare(pipes, b"%d" % number, 5, SBT, 0)
+    assert pipes.check(b"old", 1, SBT, START) == ADMITTED
+    asked = [pipes.check(b"new", 1, SBT, START + 9_000) for _ in range(3)]
+    assert asked == [NO_ROOM, NO_ROOM, ADMITTED]
+    assert not pipe_view.declare(pipes, b"one more", 5, SBT, START + 9_000)
+    pipe_view.set_drop_rate(pipes, b"one more", 2_500)
+    assert Pipes.over(pipes.arena).count == 150
+
+
+@pytest.mark.parametrize("algorithm", [SBT, SECOND])
+def test_what_a_worker_with_a_later_look_at_the_clock_has_admitted_counts(algorithm):
+    pipes = make()
+    assert [pipes.check(b"p", 1, algorithm, START + ms) for ms in (300, 0)] == [ADMITTED, REFUSED]
+
+
 def test_unused_pipes_go():
     pipes = make()
     pipe_view.declare(pipes, b"declared", 5, SBT, 0)
@@ -268,7 +286,7 @@ def test_a_pipe_that_is_declared_again_has_what_was_said_last():
 
 def test_a_window_is_shown_slot_by_slot():
     pipes = make()
-    for ago, count in ((1_000, 1), (900, 2), (100, 3), (0, 4)):
+    for ago, count in ((2_900, 5), (1_000, 1), (900, 2), (100, 3), (0, 4)):
         for _ in range(count):
             assert pipes.check(b"p", 99, SBT, START - ago) == ADMITTED
     dump = pipe_view.dump(pipes, b"p", START)
@@ -325,6 +343,7 @@ def test_what_other_nodes_admit_counts(algorithm):
     dump = pipe_view.dump(pipes, b"p", START)
     assert dump is not None
     assert (dump.pipe.counter, dump.remote) == (5, {2: 5, 3: 1})
+    assert dump.slots == ([*[0] * 9, 5] if algorithm == SBT else [])
 
 
 def test_a_silent_node_is_forgotten_after_ten_seconds():

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from itertools import permutations
 
 import pytest
 
@@ -8,8 +9,11 @@ from proxy.errors import ShmError
 from proxy.limits.bounds import CLUSTER_TAGS, CLUSTERS
 from proxy.shm.arena import Arena
 from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.gateway_table import GatewayTable
+from proxy.shm.named_words import NamedWords
 from proxy.shm.process_table import ProcessRow, ProcessTable
 from proxy.shm.shards import Shards
+from proxy.shm.timed_runs import TimedRuns
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase, WorkerTable
 from tests.shm.shm_family import deaths, run
 
@@ -128,10 +132,27 @@ def test_counters_go_on_in_a_further_file():
     assert further.totals() == [3, 4, 9]
     assert further.counters(2).get(0) == 3, "in the row of its process"
     assert [counters.get(column) for column in (1, 3)] == [2, 4]
-    slots.reset(3)
-    assert (slots.total(3), slots.columns) == (0, 5)
+    for column in (2, 3):
+        slots.reset(column)
+    assert (slots.totals(), slots.columns) == ([1, 3, 0, 0, 9], 5)
     with pytest.raises(ShmError):
         counters.add(5)
+
+
+def test_the_first_run_by_the_clock_is_due_however_young_the_machine_is():
+    runs = TimedRuns(NamedWords.create(None, 4), 3)
+    began = []
+    for now_ms in (5_000, 64_999, 65_000):
+        began.append(runs.begin(b"work", 60_000, now_ms, lambda row: True))
+        runs.end(b"work")
+    assert began == [True, False, True]
+
+
+def test_the_gateway_that_nobody_has_asked_for_longest_gives_up_its_row():
+    for names in permutations((b"a", b"b", b"c")):
+        table = GatewayTable.create(None, 3)
+        rows = [table.claim(name, now_s) for now_s, name in enumerate(names, 1)]
+        assert [table.claim(name, 9) for name in (b"new", b"newer")] == rows[:2]
 
 
 def test_slots_in_a_file_come_back(tmp_path):

@@ -137,6 +137,7 @@ def test_running_out_of_pages_keeps_what_there_is(make_table):
     table = make_table(1000, bytes_per_record=1)
     stored = fill(table, bytes(30_000))
     assert stored >= 64 - layout.LISTS
+    assert table.used_bytes == table.file_bytes, "every page has served"
     for number in range(stored):
         assert table.snapshot(b"%d" % number)[0] == bytes(30_000)
     put(table, b"0", None)
@@ -281,12 +282,43 @@ def test_check_names_a_key_that_is_there_twice(table):
     assert examine(table).faults == [f"bucket 5: two records have the key {keys[0]!r}"]
 
 
+def test_check_comes_to_an_end_where_a_chain_or_a_list_has_none(table):
+    (key,) = colliding(table, 1)
+    put(table, key, b"payload")
+    live = table.slabs.follow(table.bucket_at(table.hash_of(key)))
+    free = live + layout.SLOT_SIZES[0]
+    for at in (live, free):
+        table.arena.put_u32(at + layout.NEXT, at >> layout.REF_SHIFT)
+    ends = {"bucket 5: its chain has no end", f"the slot at {free} is free twice"}
+    assert ends <= {*examine(table).faults}
+
+
+def test_a_free_list_that_leads_to_a_record_does_not_give_its_slot_away(table):
+    keys = colliding(table, 2)
+    put(table, keys[0], b"old")
+    slot = table.arena.u32(table.bucket_at(table.hash_of(keys[0])))
+    table.arena.put_u32(table.slabs.lock_of(0, 5 % layout.LISTS) + layout.BESIDE_LOCK, slot)
+    assert "which is not free" in examine(table).faults[0]
+    put(table, keys[1], b"new")
+    assert [table.read(key) for key in keys] == [b"old", b"new"]
+    report = examine(table)
+    assert (report.ok, report.leaked, report.slots) == (True, 0, layout.PAGE_BYTES // 128)
+
+
+def test_what_was_scribbled_into_a_page_of_nobody_is_gone_after_a_start(table):
+    table.arena.put(table.slabs.pages_at + layout.PAGE_BYTES - 999, b"x" * 999)
+    table.close()
+    again = LocationTable.attach(table.arena.path)
+    assert again.arena.is_zero(again.slabs.pages_at, layout.PAGE_BYTES)
+    again.close()
+
+
 @pytest.mark.parametrize(("broken", "loaded"), [("a record", (4, 1, 1)), ("a link", (5, 0, 0))])
 def test_damage_costs_no_more_than_itself(tmp_path, broken, loaded):
     path = tmp_path / "location"
     table = LocationTable.create(str(path), 64, seed=7)
     values = {key: b"value of " + key for key in colliding(table, 5)}
-    for key, value in values.items():
+    for key, value in [*values.items(), *values.items()][:7]:  # no longer in the order of slots
         put(table, key, value)
     data, hurt = bytearray(path.read_bytes()), [*values][2]
     if broken == "a record":

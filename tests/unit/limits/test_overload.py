@@ -280,7 +280,8 @@ def test_a_load_below_the_target_drops_nothing_and_saves_nothing_up():
     assert step(Gains(), 0.5, 1.0, course)[0] == 1250
 
 
-def test_the_third_gain_is_that_of_the_change():
+def test_the_second_gain_is_that_of_the_error_and_the_third_that_of_its_change():
+    assert step(Gains(0.0, -50.0, 0.0), 0.5, 0.7, Course(0.0, -0.1))[0] == 1_000
     gains = Gains(0.0, 0.0, -100.0)
     rate, course = step(gains, 0.5, 0.6, Course())
     assert (rate, step(gains, 0.5, 0.6, course)[0]) == (1_000, 0)

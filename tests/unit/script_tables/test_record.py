@@ -28,6 +28,9 @@ def test_two_nodes_that_count_at_once():
     two = counted(Record(), 2, by=40)
     assert one.merged(two) == two.merged(one)
     assert one.merged(two).value(NOW) == 42
+    assert CODEC.merge(encode(one), encode(two)) == encode(one.merged(two))
+    theirs = encode(one.merged(two))
+    assert CODEC.merge(encode(one), theirs) is theirs, "there is nothing in it to tell them"
     both = counted(one.merged(two), 2, at_ms=NOW + 500)
     assert both.merged(one).value(NOW + 500) == 43
     assert both.value(NOW + 999) == 43
@@ -139,6 +142,9 @@ def test_a_record_is_kept_until_the_clocks_of_all_nodes_have_passed_its_end():
     assert kept == [body, body, body, None]
     ever = encode(Record().set(b"x", FOR_EVER, mark(NOW, 1), NOW))
     assert CODEC.prune(ever, 1, NOW, 30, mark(NOW + 1, 1)[0]) is ever
+    for until_ms, stays in ((FOR_EVER, [True, False]), (NOW + 1, [True, True])):
+        gone = encode(Record((7, 1), until_ms))
+        assert [CODEC.prune(gone, 1, NOW // 1_000, 0, known) is gone for known in (7, 8)] == stays
 
 
 def test_what_is_removed_is_compared_apart_from_what_is_there():
@@ -148,6 +154,9 @@ def test_what_is_removed_is_compared_apart_from_what_is_there():
     CODEC.look(encode(there.removed(mark(NOW + 1, 1), NOW + 1)))
     assert CODEC.dead
     assert not CODEC.live
+    stamps = {CODEC.stamps(encode(each)) for each in (there, counted(there, 1), counted(there, 2))}
+    assert len(stamps) == 3, "and each count apart from the others"
+    assert CODEC.newest(encode(there)) == mark(NOW, 1)[0]
 
 
 def test_what_no_node_can_have_written_is_refused():

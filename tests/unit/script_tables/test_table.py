@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from hashlib import blake2b
 from pathlib import Path
 
 import pytest
@@ -155,6 +156,14 @@ def test_what_ran_out_stays_as_long_as_a_peer_may_be_late(bench):
     assert bench.records.count == 0
 
 
+def test_a_long_sweep_lets_others_have_their_turn(tmp_path):
+    bench, left = Bench(tmp_path, capacity=200), []
+    for number in range(200):
+        bench.table.set(str(number), 1)
+    sweep(bench.records, (1, 0, 0), bench.now_ms + 60_000, lambda: left.append(bench.records.count))
+    assert (len(left) > 2, left[-1]) == (True, 0)
+
+
 def test_a_full_table_forgets_what_ends_soonest(tmp_path):
     bench = Bench(tmp_path, capacity=8)
     for number in range(8):
@@ -166,11 +175,26 @@ def test_a_full_table_forgets_what_ends_soonest(tmp_path):
     assert bench.table.get("new") == 1
 
 
+def test_room_is_made_behind_a_key_or_else_from_the_beginning(bench):
+    records, names = bench.records, [b"%d" % number for number in range(2_000)]
+    keys = {records.hash_of(name) & records.bucket_mask: name for name in names}
+    ends = {10: 2, 20: 1, 40: 9, 50: 8, 60: 7}
+    for bucket, end in ends.items():
+        assert records.commit(keys[bucket], 0, b"record", end, 1)
+    for gone in (60, 50, 40, 20, 10):
+        assert records.make_room(keys[30])
+        del ends[gone]
+        assert {key for key, _ in records.scan(0, 99)[0]} == {keys[bucket] for bucket in ends}
+    assert not records.make_room(keys[30])
+
+
 def test_what_a_table_takes(bench):
     table, long = bench.table, "k" * SCRIPT_KEY_BYTES
     table.set(long + "1", 1)  # it may come from the network
     table.set(long + "2", 2)
     assert [table.get(long + "1"), table.get(long + "2"), table.get(long)] == [1, 2, None]
+    digest = blake2b(f"{long}1".encode(), digest_size=16).digest()
+    assert bench.records.read(b"x\0" + long[:-16].encode() + digest), "so all nodes know it"
     table.set("a", "v" * SCRIPT_VALUE_BYTES)
     for refused in ("v" * (SCRIPT_VALUE_BYTES + 1), 2**62 + 1, -(2**62) - 1):
         with pytest.raises(ValueError, match="in a table"):

@@ -335,12 +335,13 @@ def test_of_two_who_want_the_same_at_once_one_gets_it(make, first, second, expec
 
 
 @pytest.mark.parametrize("algorithm", [SBT, SECOND, TAILDROP])
-def test_of_two_who_ask_for_the_last_place_at_once_one_gets_it(algorithm):
+@pytest.mark.parametrize("now_ms", [1_000_000, 1_010_000])  # of an even interval, and an odd one
+def test_of_two_who_ask_for_the_last_place_at_once_one_gets_it(algorithm, now_ms):
     def ask(pipes: Pipes) -> int:
-        return pipes.check(b"trunk", 1, algorithm, 1_010_000)
+        return pipes.check(b"trunk", 1, algorithm, now_ms)
 
     for pipes, *asked in meetings(lambda: Pipes.create(None, 4, TIMING), ask, ask, 10):
-        counted = pipes.recent(pipes.find(b"trunk"), algorithm, 1_010_000)
+        counted = pipes.recent(pipes.find(b"trunk"), algorithm, now_ms)
         assert (asked.count(ADMITTED), counted, ask(pipes)) == (1, 1, REFUSED)
 
 

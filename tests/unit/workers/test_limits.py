@@ -228,6 +228,7 @@ def test_some_emergency_calls_get_through_a_ban(gate):
 
 
 def test_displaced_sources_are_counted(gate):
+    assert (gate.passed("192.0.2.1", 9), gate.counters.get(ids.FLOOD_DISPLACED)) == (6, 0)
     for number in range(200):
         gate.passed(f"198.51.100.{number}", 1)
     assert gate.counters.get(ids.FLOOD_DISPLACED) > 100

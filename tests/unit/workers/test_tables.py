@@ -14,12 +14,14 @@ from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.decoded import encode as encode_dialog
 from proxy.dialog.states import DialogState
 from proxy.errors import ShmError, ShmRefused
+from proxy.limits.measures import COLUMNS
 from proxy.registrar.binding import Binding, encode
 from proxy.script_tables.table import ScriptTable, Writer
 from proxy.shm import table_ids
 from proxy.shm.change_reader import ChangeReader
 from proxy.shm.continuity import whole_since
 from proxy.shm.inbox import Inbox
+from proxy.shm.process_table import ProcessTable
 from proxy.versions.hlc import HybridClock
 from workers.clocks import wall_ms
 from workers.settings.cluster import ClusterSettings
@@ -28,6 +30,7 @@ from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.tables import folder as module
 from workers.tables.folder import LOCK, lock_folder, node_secret, owner_of, prepare_folder
+from workers.tables.inherited import files_of, inherit_tables
 from workers.tables.location import FILES, private_location
 from workers.tables.opening import Opening
 from workers.tables.persistent import put_aside
@@ -178,7 +181,32 @@ def test_who_comes_to_a_place_finds_nothing_of_its_last_worker(config, log, tmp_
     tables.close(clean=True)
 
 
-def test_connections_of_two_starts_have_other_numbers(config):
+def test_an_upgrade_goes_on_with_each_file_and_adds_what_is_missing(config, log, tmp_path):
+    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    config = Config.model_validate({**kept, "tables": {"notes": {"capacity": 100}}})
+    tables = open_tables(config, log)
+    tables.slots = ProcessTable.create(None, tables.slots.rows, 5)  # of a version that counts less
+    tables.scripts["notes"].commit(b"key", 0, b"record", 99, 1)
+    tables.inbox(1).push(0, b"", 0, b"late")
+    tables.kept[1].add(7)
+    fds = {name: arena.descriptor for name, arena in files_of(tables).items()}
+    assert {*fds} == {path.name for path in tmp_path.iterdir()}
+    del fds["figures.state"]
+    earlier = []
+    for number in (1, 2):
+        earlier.append(tables)
+        tables = inherit_tables(fds, Opening(tmp_path, config, log))
+        tables.slots.counters(3).add(COLUMNS - 1)
+        assert (tables.slots.columns, tables.slots.total(COLUMNS - 1)) == (COLUMNS, number)
+        fds = {name: arena.descriptor for name, arena in files_of(tables).items()}
+        assert {*fds} == {path.name for path in tmp_path.iterdir()} >= {"processes-2.table"}
+    assert (tables.inbox(1).take(), tables.kept[1].has(7)) == (b"late", True)
+    assert (tables.scripts["notes"].read(b"key"), tables.inboxes[2]) == (b"record", None)
+    with pytest.raises(ShmError, match="else than location: stop the server and start it"):
+        inherit_tables({"location.table": fds["shards.table"]}, Opening(tmp_path, config, log))
+
+
+def test_connections_of_two_starts_have_other_numbers_and_outlive_an_upgrade(config):
     kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     config = Config.model_validate({**kept, "listen": {"tcp": [f"127.0.0.1:{free_port()}"]}})
     numbers = set()
@@ -186,7 +214,14 @@ def test_connections_of_two_starts_have_other_numbers(config):
         streams = StreamTables.open(config)
         assert streams is not None
         numbers |= {each.open(0, 0, 0, False, 0, b"") for each in streams.flows.tables}
-        streams.stop_listening()
+        sockets = {number: os.dup(fd) for number, fd in streams.listening().items()}
+        eventfds = tuple(each.eventfd for each in streams.mailboxes)
+        streams.mailboxes[-1].put(b"late")
+        upgraded = StreamTables.over(config, sockets, streams.files(), eventfds)
+        assert upgraded.addresses == streams.addresses
+        assert upgraded.mailboxes[-1].take(9) == [b"late"]
+        assert [each.place for each in upgraded.flows.tables] == [*range(len(eventfds))]
+        streams.stop_listening(), upgraded.stop_listening()
     assert len({number & 0xFFFF_FFFF for number in numbers}) == 2 * len(streams.flows.tables)
 
 
