@@ -16,6 +16,7 @@ from proxy.cluster.merge import make
 from proxy.cluster.messages import (
     DATA_HEAD,
     SNAPSHOT_HEAD,
+    Ack,
     CountsTold,
     FrameKind,
     Hello,
@@ -224,6 +225,55 @@ def test_what_belongs_to_an_older_question_changes_nothing():
     assert not donor.is_waited_for
 
 
+def test_who_misses_a_part_of_a_snapshot_gets_it_again_but_not_for_each_complaint():
+    pair, donor, _ = with_much_to_tell()
+    pair.keep = lambda source, target, frame: frame.kind != FrameKind.SNAPSHOT
+    while donor.serving is None or len(donor.serving.under_way) < 16:
+        pair.run(2, 2)
+    complaint, again = SyncAck(donor.serving.question, True).encode(), []
+    for wait_ms, has in ((99, 3), (1, 3), (99, 5), (1, 5)):
+        pair.now += wait_ms
+        say(pair, FrameKind.SYNC_ACK, 2, 1, complaint, has)
+        again.append([decode(data).sequence for _, _, data in pair.clusters[1].ready()])
+    assert again == [[], [*range(3, 16)], [], [*range(5, 16)]]
+
+
+def test_who_asks_for_a_snapshot_and_is_removed_gets_none(pair):
+    say(pair, FrameKind.SYNC_ASK, 2, 1, SyncAsk(1 << 60, bytes(SUMS_BYTES)).encode())
+    pair.clusters[1].set_peers((), {})
+    pair.run(100)
+    assert not pair.clusters[1].comparison.is_waited_for
+
+
+@pytest.mark.parametrize(("has", "answer"), [(0, FrameKind.WELCOME), (1, FrameKind.DATA)])
+def test_who_misses_more_than_is_remembered_has_to_compare(has, answer):
+    pair = Trio(backlog=2)
+    pair.run(1_000, 50)
+    pair.keep = lambda source, target, frame: frame.kind != FrameKind.DATA
+    for key in (b"a", b"b", b"c"):
+        pair.put(1, key)
+        pair.run(10)
+    say(pair, FrameKind.ACK, 2, 1, Ack(pair.epochs[1], 32, True, False).encode(), has)
+    pair.clusters[1].replication.pump(pair.now, pair.wall(1))
+    assert [decode(data).kind for _, _, data in pair.clusters[1].ready()] == [answer]
+
+
+def test_a_table_that_is_taken_out_stays_so_and_costs_no_other_its_changes(pair):
+    cluster = pair.clusters[2]
+    for enabled in (True, False, False):
+        cluster.set_capability(DESTINATIONS, enabled, pair.now)
+        assert cluster.comparison.is_synced()
+    phone = Binding(b"sip:alice@192.0.2.1", b"c", 1)
+    phone.version, phone.origin = pair.put(1, b"call"), 1
+    pair.stores[1].commit(LOCATION, b"alice", encode_bindings([phone]), "edge")
+    pair.run(50)
+    assert [*pair.stores[2].records] == [(LOCATION, b"alice")]
+    cluster.set_capability(DESTINATIONS, True, pair.now)
+    assert cluster.comparison.why() == "comparing with node 1"
+    cluster.set_capability(LOCATION, True, pair.now)
+    assert cluster.replication.disabled == set()
+
+
 def test_only_the_answer_to_the_last_greeting_counts():
     pair = Trio()
     pair.keep = lambda s, t, frame: frame.kind != FrameKind.WELCOME
@@ -401,10 +451,11 @@ def test_a_full_table_is_said_and_not_silent(pair):
         raise TableFull("the table holds its 1 records")
 
     store.apply = full  # type: ignore[method-assign,assignment]
-    pair.put(1, b"call")
-    pair.run(100)
+    for key in (b"other", b"call"):
+        pair.put(1, key)
+        pair.run(50)
     cluster = pair.clusters[2]
-    assert cluster.wire.tallies["refused"] >= 1
+    assert cluster.wire.tallies["refused"] == 2
     assert not cluster.comparison.is_synced()
     assert "holds its 1 records" in cluster.comparison.why()
     store.apply = apply.__get__(store)  # type: ignore[method-assign]
@@ -422,6 +473,9 @@ def test_nodes_with_other_tables_do_not_talk(pair):
     pair.clusters[1].step(encode(frame), pair.now, WALL)
     assert link.trouble == "it keeps the tables (1,) and we (1, 3)"
     assert link.sending.sent == before
+    pair.put(1, b"call")
+    pair.run(100)
+    assert not pair.holds(2, b"call")
 
 
 def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
@@ -467,6 +521,22 @@ def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
     for key in (b"before", b"meanwhile", b"after"):
         assert holders(key) == [1, 2, 3]
     assert len({cluster.replication.digests.root for cluster in trio.clusters.values()}) == 1
+
+
+def test_what_came_while_a_table_was_left_out_is_fetched_when_it_is_back():
+    """Only the first node has to do with the older one."""
+    trio = Trio(3, later=(LATER,), mark=b"the same on all.")
+    trio.settings["later"] = ()
+    for cluster in (trio.clusters[2], trio.boot(3)):
+        cluster.set_peers((1,), {})
+    trio.run(7_000, 50)
+    trio.stores[2].commit(LATER, b"key", make(trio.wall(2) << 16, 2, b"x"), "edge")
+    trio.put(2, b"call")
+    trio.run(100)
+    assert [*trio.stores[1].records] == [(DESTINATIONS, b"call")]
+    trio.leave(3)
+    trio.run(300)
+    assert (LATER, b"key") in trio.stores[1].records
 
 
 def test_of_two_ways_the_one_of_lower_priority_is_taken():

@@ -30,6 +30,9 @@ def test_the_later_count_holds_whatever_arrives_first():
     assert heard((1, 1, 3), (1, 2, 5)).total(PROFILE, b"a", 0) == 5
     assert heard((1, 2, 5), (1, 1, 3)).total(PROFILE, b"a", 0) == 5
     assert heard((1, 2, 5), (1, 2, 5)).total(PROFILE, b"a", 0) == 5
+    counts = heard((1, 2, 5))
+    counts.hear(2, 1, 1, [(PROFILE, b"a", 3), (PROFILE, b"b", 4)], 0)
+    assert counts.take_news(9, 0) == [(2, PROFILE, b"a", 5), (2, PROFILE, b"b", 4)]
 
 
 def test_a_new_incarnation_begins_at_nothing():
@@ -85,8 +88,8 @@ def test_a_peer_cannot_fill_our_memory():
     counts.hear(2, 1, 1, told, 0)
     assert counts.refused == 1
     assert counts.total(PROFILE, told[-1][1], 0) == 0
-    counts.hear(2, 1, 2, [(PROFILE, b"0", 7)], 0)
-    assert counts.total(PROFILE, b"0", 0) == 7
+    counts.hear(2, 1, 2, [told[-1], (PROFILE, b"0", 7)], 0)
+    assert (counts.total(PROFILE, b"0", 0), counts.refused) == (7, 2)
 
 
 def test_a_node_can_be_dropped():
@@ -104,9 +107,9 @@ def test_a_kind_that_is_switched_off_is_neither_told_nor_taken():
     counts.set_enabled(PIPE, False)
     assert counts.changed() == [(PIPE, b"a", 0)]
     counts.put(PIPE, b"a", 7)
-    counts.hear(2, 1, 2, [(PIPE, b"a", 9)], 0)
+    counts.hear(2, 1, 2, [(PIPE, b"a", 9), (PROFILE, b"c", 6)], 0)
     assert counts.total(PIPE, b"a", 0) == 0
-    assert counts.total(PROFILE, b"b", 0) == 4
+    assert [counts.total(PROFILE, name, 0) for name in (b"b", b"c")] == [4, 6]
     counts.set_enabled(PIPE, True)
     counts.put(PIPE, b"a", 7)
     counts.hear(2, 1, 3, [(PIPE, b"a", 9)], 0)

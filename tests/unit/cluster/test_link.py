@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import tracemalloc
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.cluster.backlog import Backlog
+from proxy.cluster.backlog import Backlog, note_of
 from proxy.cluster.link import TABLE, Following, LinkEvent, LinkState, Sending
 from proxy.cluster.settings import Pace
 
@@ -175,6 +177,18 @@ def test_it_is_the_end_of_a_list(most, length, data):
     position = data.draw(st.integers(backlog.tail, length))
     limit = data.draw(st.integers(0, 12))
     assert backlog.since(position, limit) == notes[position : position + limit]
+
+
+def test_what_it_has_forgotten_takes_no_memory():
+    backlog, notes = Backlog(1_500), [(1, b"%0200d" % number) for number in range(700)]
+    many = b"".join(note_of(*note) for note in notes)
+    tracemalloc.start()
+    for _ in range(50):
+        backlog.extend(many, len(notes))
+    held, _ = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert held < 9 * len(many)
+    assert backlog.since(backlog.tail, 9_000) == (notes * 3)[-1_500:]
 
 
 def test_what_it_has_forgotten_cannot_be_followed():

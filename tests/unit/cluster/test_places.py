@@ -13,6 +13,7 @@ from proxy.cluster.frames import Frame, encode
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.place_messages import Allotted, Allotting, PlacesTold, ToldPlaces
 from proxy.cluster.settings import Pace
+from proxy.limits.bounds import GATEWAYS
 from tests.simulation.trunk import LIMITS, SimulatedPlaces
 from tests.unit.cluster.trio import Trio, everything
 
@@ -264,6 +265,13 @@ def test_a_node_that_has_not_told_all_of_its_gateways_is_not_divided_for():
     assert peer.told[NORTH].serial == 3
     peer.hear(PlacesTold(1, 7, 1, 1, (one._replace(serial=4, need=Need(9, 4, 0)),)))
     assert (peer.is_open(NORTH), peer.held(NORTH)) == (False, 9)
+
+
+def test_a_peer_cannot_fill_our_memory_with_gateways():
+    peer, one = PeerState(1), ToldPlaces(b"0", 3, 30, Need(5, 4, 0), 0)
+    many = [one._replace(name=b"%d" % number) for number in range(GATEWAYS + 1)]
+    peer.hear(PlacesTold(1, 7, 1, len(many), (*many, one._replace(need=Need(6, 4, 0)))))
+    assert (len(peer.told), peer.held(b"0"), peer.follows(1, 7)) == (GATEWAYS, 6, True)
 
 
 def test_the_lowest_limit_holds():
