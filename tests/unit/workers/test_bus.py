@@ -7,7 +7,8 @@ import socket
 import struct
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from functools import partial
 
 import pytest
 import zmq
@@ -18,8 +19,8 @@ from proxy.cluster.messages import FrameKind
 from proxy.cluster.wire import BEAT, DATA
 from proxy.errors import SipherdError
 from proxy.limits import bounds
-from workers.clusterer.bus import MEND_MS, AllowedPeers, Bus
-from workers.clusterer.poller import Poller
+from workers.clusterer.bus import MEND_MS, REFUSED_KEPT, AllowedPeers, Bus
+from workers.clusterer.poller import Poller, has_message
 from workers.settings.value_types import Endpoint
 
 GREETING = b"\xff" + bytes(8) + b"\x7f" + b"\x03\x00" + b"NULL".ljust(20, b"\0") + bytes(32)
@@ -121,7 +122,7 @@ def test_frames_get_across(nodes: Nodes) -> None:
     one, two = nodes.pair()
     assert deliver(two, one, 1, frame(2, b"back")) == frame(2, b"back")
     assert deliver(one, two, 2, frame(1, b"beat"), BEAT) == frame(1, b"beat")
-    assert one.tallies["sent"] == 2
+    assert one.tallies["sent"] == two.tallies["received"] == 2
     assert one.tallies["sent_bytes"] == two.tallies["received_bytes"]
     assert two.tallies["received_bytes"] == len(frame(1) + frame(1, b"beat"))
     assert not one.is_failing, "it was, before there was a connection"
@@ -142,6 +143,34 @@ def test_nobody_speaks_for_another_but_who_relays(nodes: Nodes) -> None:
     wait_for(lambda: take(two) or two.tallies["impostors"], two)
     assert two.tallies["impostors"] == 1
     assert take(two) == []
+
+
+def test_a_node_is_known_by_both_bytes_of_its_number(nodes: Nodes) -> None:
+    one, two = nodes.pair()
+    two.set_peers({0x301: nodes.urls[1]}, {0x301: nodes.public[1]})
+    assert one.send(2, DATA, frame(1))
+    assert deliver(one, two, 2, frame(0x301)) == frame(0x301)
+
+
+def test_a_beat_is_read_before_the_data_that_waits(plain: Nodes) -> None:
+    one, two = plain.pair()
+    for channel in (DATA, BEAT):
+        wait_for(partial(one.send, 2, channel, frame(1, b"%d" % channel)), one, two)
+    wait_for(lambda: all(map(has_message, two._routers.values())), one, two)
+    assert two.receive(9, {*two._routers.values()}) == [frame(1, b"%d" % c) for c in (BEAT, DATA)]
+
+
+def test_no_connection_waits_for_as_long_as_tcp_would(plain: Nodes) -> None:
+    one = plain.open(1)
+    plain.meet(one, 2)
+    dealer = one._dealers[2, BEAT]
+    for each in (dealer, one._routers[DATA]):
+        asks = each.tcp_keepalive_idle, each.tcp_keepalive_intvl, each.tcp_keepalive_cnt
+        assert (each.tcp_keepalive, *asks) == (1, 10, 3, 3)
+        assert (each.tcp_maxrt, each.handshake_ivl) == (3_000, 3_000)
+        assert (each.maxmsgsize, each.ipv6) == (bounds.FRAME_BYTES, 1)
+    tries = dealer.connect_timeout, dealer.reconnect_ivl, dealer.reconnect_ivl_max
+    assert (*tries, dealer.sndhwm) == (1_000, 100, 200, 4)
 
 
 def test_a_node_that_was_taken_off_the_list_is_nobody(nodes: Nodes) -> None:
@@ -208,6 +237,15 @@ def test_who_is_on_nobody_s_list_is_refused_and_told_so(nodes: Nodes) -> None:
     assert (stranger.take_closed(), two.take_refused()) == (set(), []), "it is told once"
     assert not stranger.send(2, DATA, frame(1))
     assert take(two) == []
+
+
+def test_of_many_who_are_refused_all_are_counted_and_some_named(plain: Nodes) -> None:
+    two = plain.open(2)
+    with ExitStack() as opened:
+        for _ in range(REFUSED_KEPT + 2):
+            opened.enter_context(intruder(plain, "127.0.0.3")).sendall(GREETING + READY)
+        wait_for(lambda: two.tallies["refused_connections"] >= REFUSED_KEPT + 2, two)
+    assert two.take_refused() == ["127.0.0.3"] * REFUSED_KEPT
 
 
 def test_who_was_refused_gets_in_when_the_list_has_it(nodes: Nodes) -> None:
@@ -315,6 +353,13 @@ def test_nobody_there_costs_nothing(nodes: Nodes) -> None:
     assert not one.send(2, BEAT, frame(1))
     assert not one.send(9, DATA, frame(1))
     assert (one.tallies["dropped_frames"], one.tallies["dropped_beats"]) == (2, 1)
+    failing = []
+    for now in (7_000, 7_000 + MEND_MS - 1, 7_000 + MEND_MS):
+        one.send(2, BEAT, frame(1))
+        one.mend(now)
+        failing.append(one.is_failing)
+    assert failing == [True, True, False], "it is connected anew when it has had its time"
+    assert (one.tallies["dropped_beats"], one.tallies["sent"]) == (4, 0)
 
 
 def test_who_waits_leaves_the_processor_to_others() -> None:
@@ -360,8 +405,9 @@ def test_a_key_or_without_keys_an_address_speaks_for_all_nodes_that_have_it(show
 def test_a_key_of_another_size_is_no_key() -> None:
     admission = AllowedPeers(secure=True)
     admission.set_peers({2: Endpoint("127.0.0.1", 1)}, {2: "x" * 40})
-    for mechanism, credentials in ((b"CURVE", b"x" * 31), (b"PLAIN", b"x" * 32), (b"NULL", b"")):
-        asked = [b"id", b"", b"1.0", b"1", b"", b"127.0.0.1", b"", mechanism, credentials]
+    key = z85.decode(b"x" * 40)
+    for shown in ([b"CURVE", key[1:]], [b"PLAIN", key], [b"CURVE", key, key], [b"NULL", b""]):
+        asked = [b"id", b"", b"1.0", b"1", b"", b"127.0.0.1", b"", *shown]
         reply, refused = admission.answer(asked)
         assert reply[4] == b"400"
         assert refused == "127.0.0.1"

@@ -13,6 +13,7 @@ import pytest
 
 from proxy.cluster.counts import PIPE
 from proxy.cluster.frames import Frame, decode, encode
+from proxy.cluster.link import LinkState
 from proxy.cluster.messages import Beat, CountsTold, FrameKind, Hello
 from proxy.cluster.settings import secret_mark
 from proxy.dialog.decoded import DialogRecord, Leg
@@ -21,28 +22,25 @@ from proxy.dialog.profiles import GATEWAY, place_of
 from proxy.dialog.record import did_of
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.limits import counters as ids
-from proxy.limits.counters import CLUSTER_RECORDS_SENT, EVENTS_LOST
+from proxy.limits.counters import EVENTS_LOST
 from proxy.script_tables.record import FOR_EVER, Record
 from proxy.script_tables.record import encode as encode_record
 from proxy.shm.dialog_table import DialogTable
+from proxy.shm.gateway_table import FULL, RESIZED, GatewayTable
 from proxy.shm.history import Event, EventKind
 from proxy.shm.in_parts import in_parts
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.script_records import ScriptRecords
 from proxy.shm.table_ids import DIALOGS, LOCATION
 from proxy.versions.hlc import HybridClock
+from tests.unit.workers.test_gateways import SETS
 from workers.clusterer import messengers, saved_state
 from workers.clusterer.nodes import configured
 from workers.clusterer.operator_commands import ANSWERS, OperatorCommands
+from workers.clusterer.places import GatewayPlaces
 from workers.clusterer.process import ClustererProcess
 from workers.clusterer.replicated import dialog_adapter, open_store, script_adapter
-from workers.clusterer.report import (
-    OF_A_CLUSTER,
-    OF_THE_BUS,
-    SETTLING_MS,
-    WARN_AGAIN_MS,
-    ClusterReport,
-)
+from workers.clusterer.report import SETTLING_MS, WARN_AGAIN_MS, ClusterReport
 from workers.clusterer.topology import Topology
 from workers.control.commands import Commands
 from workers.control.commands.cluster import Clusters
@@ -53,6 +51,7 @@ from workers.settings.contents import CONTENTS, COUNTS
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.strays import COPY
+from workers.tables.cluster import STATUS_BYTES
 
 WALL = 1_700_000_000_000
 FURTHER = {"id": 2, "contents": ["limits"], "peers": {2: "tcp://127.0.0.2", 3: "tcp://127.0.0.3"}}
@@ -143,11 +142,12 @@ def test_events_wait_for_somebody_who_hears_them(clusterer, child, monkeypatch):
     clusterer.reach()
     for number in range(5):
         assert events.send(bytes((InternalMessage.EVENT, number)))
-    assert child.tables.slots.total(EVENTS_LOST) >= 2
+    assert child.tables.slots.total(EVENTS_LOST) == 2
     assert clusterer.sent(FrameKind.EVENT) == []
     clusterer.reach(2, 3)
     events.tick(), events.tick()
-    assert len(clusterer.sent(FrameKind.EVENT)) == 6
+    newest = [(node, bytes((number,))) for node in (2, 3) for number in (2, 3, 4)]
+    assert clusterer.sent(FrameKind.EVENT) == newest
     assert events.send(bytes((InternalMessage.EVENT, 9)))
     assert clusterer.sent(FrameKind.EVENT) == [(node, b"\x09") for node in (2, 3)], "at once"
     heard = Frame(FrameKind.EVENT, 1, 2, 7, 5, 1, b"event")
@@ -162,22 +162,26 @@ def test_what_is_no_order_is_for_the_workers_of_other_nodes(clusterer):
     assert clusterer.order("reload") == ""
 
 
+COUNTED = (  # by the bus, and by each cluster: what, and its statistic if that has another name
+    "sent=frames_sent sent_bytes=bytes_sent received=frames_received received_bytes=bytes_received "
+    "dropped_frames=frames_dropped dropped_beats=beats_dropped bad_frames impostors "
+    "refused_connections=connections_refused",
+    "bad_frames stale_frames unknown_frames relayed=frames_relayed resends gaps clock_leads "
+    "records=records_sent applied=records_applied refused=records_refused hellos_refused overruns "
+    "snapshots snapshots_failed repaired=records_repaired",
+)
+
+
 def test_each_counter_counts_each_thing_once(clusterer, child):
-    report = ClusterReport(clusterer.topology, {})
-    sums: Counter[int] = Counter()
-    for tallies, columns in (
-        (clusterer.bus.tallies, OF_THE_BUS),
-        *((each.wire.tallies, OF_A_CLUSTER) for each in clusterer.topology.clusters.values()),
-    ):
-        for number, (name, column) in enumerate(columns.items(), 1):
-            tallies[name] += number
-            sums[column] += tallies[name]
-    for now in (0, 1):
+    report, sums = ClusterReport(clusterer.topology, {}), Counter[int]()
+    of_clusters = [(each.wire.tallies, COUNTED[1]) for each in clusterer.topology.clusters.values()]
+    for now, more in enumerate((2, 0, 1)):
+        for tallies, words in ((clusterer.bus.tallies, COUNTED[0]), *of_clusters):
+            for number, names in enumerate((word.split("=") for word in words.split()), 1):
+                tallies[names[0]] += more * number
+                sums[ids.BY_NAME[f"sipherd:cluster_{names[-1]}"]] += more * number
         report.tick(now, WALL)
         assert {each: child.tables.slots.total(each) for each in sums} == sums
-    clusterer.topology.clusters[1].wire.tallies["records"] += 1
-    report.tick(2, WALL)
-    assert child.tables.slots.total(CLUSTER_RECORDS_SENT) == sums[CLUSTER_RECORDS_SENT] + 1
 
 
 def test_what_a_peer_sends_amiss_is_counted(clusterer, child):
@@ -188,23 +192,49 @@ def test_what_a_peer_sends_amiss_is_counted(clusterer, child):
         (FrameKind.HELLO, 5, Hello(1, 0, 0, 0, (LOCATION,)).encode()),
         (FrameKind.COUNTS, 4, CountsTold(()).encode()),  # said before its last start
     ):
-        cluster.step(encode(Frame(kind, 2, 2, 7, epoch, 1, body)), 0, WALL)
+        for _ in range(2):
+            cluster.step(encode(Frame(kind, 2, 2, 7, epoch, 1, body)), 0, WALL)
     ClusterReport(clusterer.topology, {}).tick(0, WALL)
     amiss = (
         *(ids.CLUSTER_BAD_FRAMES, ids.CLUSTER_UNKNOWN_FRAMES),
         *(ids.CLUSTER_HELLOS_REFUSED, ids.CLUSTER_STALE_FRAMES),
     )
-    assert [child.tables.slots.total(each) for each in amiss] == [1] * 4
+    assert [child.tables.slots.total(each) for each in amiss] == [1, 2, 2, 2]
 
 
 def test_who_is_refused_is_named_once_a_minute(clusterer, lines):
     report = ClusterReport(clusterer.topology, {})
     clusterer.refused = ["192.0.2.9", "192.0.2.8"]
+    clusterer.bus.take_closed = lambda: {3}
     told = []
     for now in (0, 2_000, WARN_AGAIN_MS - 1, WARN_AGAIN_MS):
         report.tick(now, WALL)
         told.append(sum("connection refused" in line for line in lines))
     assert told == [2, 2, 2, 4]
+    assert sum("connection refused source=192.0.2.8" in line for line in lines) == 2
+    assert sum("this node is refused by=3" in line for line in lines) == 2
+
+
+def test_a_status_that_is_too_long_is_told_and_the_last_one_stays(clusterer, child, lines):
+    for answers in ({"1": ""}, {"2": "x" * STATUS_BYTES}):
+        ClusterReport(clusterer.topology, answers).tick(0, WALL + 5)
+        page = orjson.loads(child.tables.cluster_status.read())
+        assert (page["at"], page["epoch"], page["answers"]) == (WALL + 5, WALL, {"1": ""})
+    assert page["clusters"][0]["tags"] == [{"Tag": "vip", "Cluster": 1, "State": "backup"}]
+    assert [each["node_id"] for each in page["clusters"][1]["topology"]["Nodes"]] == [7, 2, 3]
+    assert 'status too long reason="a page holds at most' in lines[-1]
+
+
+@pytest.mark.parametrize("wanted", [False, True])
+def test_datagrams_and_rows_of_other_nodes_are_taken_where_the_settings_say_so(wanted, child):
+    given = {"anycast": wanted, "provisioned": ("domain",) * wanted}
+    settings = child.config.cluster.model_copy(update=given)
+    child.config = child.config.model_copy(update={"cluster": settings})
+    child.reader_eventfds = [child.bell] * 4
+    cluster = Clusterer(child).topology.clusters[1]
+    for kind in (FrameKind.COPY, FrameKind.ROWS):
+        cluster.step(encode(Frame(kind, 1, 2, 7, 5, 1, b"SIP/2.0 200 OK\r\n\r\n")), 0, WALL)
+    assert cluster.wire.tallies["unknown_frames"] == (0 if wanted else 2)
 
 
 @pytest.mark.parametrize(
@@ -248,6 +278,7 @@ def test_orders_hold_for_their_cluster_and_until_the_last_word(clusterer, child)
     successor.orders.read_anew()
     left = [name for name, _ in successor.topology.memory.standing]
     assert left == [*["set_status"] * 3, "set_cap_status"]
+    assert Clusterer(child).nodes == {1: {2}, 2: {2}}, "who was removed stays back"
     child.tables.cluster.set_incarnation(0)
     assert Clusterer(child).nodes == {1: {2}, 2: {2, 3}}, "another server"
 
@@ -274,6 +305,10 @@ def test_what_is_switched_off_is_shown_as_such(clusterer, child, is_later):
         assert clusterer.order("set_cap_status", **off) == ""
     assert clusterer.order("synchronize", table=LOCATION) == "No other node can be reached"
     clusterer.reach(2)
+    following = one.links[2].following
+    following.state, clusterer.topology.ticked_at = LinkState.FOLLOWING, 77
+    assert clusterer.order("synchronize", table=LOCATION) == ""
+    assert (following.state, following.compare_at) == (LinkState.CATCHING_UP, 77)
     ClusterReport(clusterer.topology, {}).tick(0, time.time_ns() // 1_000_000)
     commands = Commands(child)
     more = {"db_id": -1, "description": "none", "sip_addr": "none"}
@@ -380,6 +415,18 @@ def test_a_table_that_was_begun_anew_is_not_synced(is_same, child):
     assert [each.comparison.baseline for each in found] == [is_same, False]
 
 
+def test_nor_is_a_node_synced_that_has_lost_one_table_of_its_policy(child, tmp_path):
+    child.config = child.config.model_copy(update={"tables": {"notes": None}})
+    found = []
+    for number, seed in enumerate((5, 5, 6)):
+        child.tables.scripts = {"notes": ScriptRecords.create(f"{tmp_path}/{number}", 9, seed=seed)}
+        memory = saved_state.recall(child, WALL)
+        found.append(memory.synced)
+        memory.synced = [1]
+        memory.write()
+    assert found == [[], [1], []]
+
+
 def test_who_does_not_know_the_nodes_yet_does_not_forget_what_is_synced(clusterer):
     """The database that names them may be away."""
     memory = clusterer.topology.memory
@@ -394,6 +441,18 @@ def test_the_places_on_gateways_are_divided_in_one_cluster(child):
     child.tables.profiles = ProfileTable.create(None, 16, 16)
     found = Clusterer(child).topology.clusters
     assert [found[number].replication.has_places for number in (1, 2)] == [True, False]
+
+
+def test_the_first_gateway_can_be_resized_and_want_places_like_any(child):
+    child.config = child.config.model_copy(update={"gateways": SETS})
+    gateways = child.tables.gateways = GatewayTable.create(None, 1)
+    places, found = GatewayPlaces(child, ProfileTable.create(None, 16, 16)), []
+    for _ in range(3):
+        found.append(places.trunks(frozenset())[b"north"])
+        row = gateways.claim(b"north", 1)
+        gateways.put(row, RESIZED, 1 + 20)
+        gateways.add(row, FULL, 3)
+    assert [(each.limit, each.wanted) for each in found] == [(30, 0), (20, 3), (20, 3)]
 
 
 @pytest.mark.parametrize("by_another_node", [False, True])

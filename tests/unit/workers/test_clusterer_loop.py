@@ -22,7 +22,7 @@ from proxy.limits.counters import CLUSTER_BAD_FRAMES
 from proxy.registrar import binding
 from proxy.registrar.edit import Editor
 from proxy.shm.changes import READERS
-from proxy.shm.table_ids import LOCATION
+from proxy.shm.table_ids import LOCATION, READER_STORAGE
 from proxy.storage.kinds import Kind, StorageQuery, decode_question
 from proxy.versions.hlc import HybridClock
 from tests.simulation.store import MemoryStore
@@ -41,12 +41,14 @@ from workers.wakeups import Readers
 
 WALL = 1_700_000_000_000
 MANY = range(2, 30)
+CLUSTER = 0x309
 
 
 @pytest.fixture
 def config(config: Config) -> Config:
     kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     cluster = {
+        "id": CLUSTER,
         "bind": "tcp://127.0.0.1",
         "insecure": True,
         "peers": {2: "tcp://127.0.0.2"},
@@ -168,6 +170,7 @@ def world(child: Child, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     world.addresses = addresses
     naps = SimpleNamespace(register=int, poll=lambda wait_ms: world.poll(wait_ms, is_nap=True))
     clock = SimpleNamespace(thread_time_ns=int, monotonic=lambda: world.now / 1_000)
+    monkeypatch.setattr(Child, "beat", lambda _: world.did.update(["sign of life"]))
     monkeypatch.setattr(module, "Bus", lambda *_: world)
     monkeypatch.setattr(module, "Poller", lambda: naps)
     monkeypatch.setattr(module, "monotonic_ms", lambda: world.now)
@@ -236,32 +239,35 @@ COURSE = """
 10800 rows go there, after 228 turns
 10800 node 7: ROWS
 10900 and come, after 229 turns
-11000 a frame of another cluster comes, after 233 turns
-12000 synced, {'5': ''}, bad frames 1, acts for [], node 2: [2, 0]
+11000 frames of another cluster come, after 233 turns
+12000 synced, {'5': ''}, bad frames 2, acts for [], node 2: [2, 0]
 12000 nothing happens, after 239 turns
 21000 node 2 leaves, after 287 turns
 21000 node 2: BYE
-21200 synced, {'5': ''}, bad frames 1, acts for ['vip'], node 2: [2, 0]
+21200 synced, {'5': ''}, bad frames 2, acts for ['vip'], node 2: [2, 0]
 21500 nobody can hear of a telephone, after 292 turns
 22000 the server stops, after 297 turns
 24000 node 7: BYE
-set_peers 1, admit 495, mend 43, close 1
+set_peers 1, sign of life 495, admit 495, mend 43, close 1
 """
 
 
 def test_when_a_clusterer_does_what(world, child, lines):
     process = ClustererProcess(child)
-    world.join(process.clusters[1])
+    world.join(process.clusters[CLUSTER])
     editor = Editor(child.tables.location, rules_of(child), HybridClock())
 
     def here(*users: int) -> None:
         """Telephones register at a worker, which wakes those who follow changes."""
+        child.tables.changes.awake(READER_STORAGE)
         for user in users:
             aor, now_ms = b"%d@example.com" % user, WALL + world.now
             editor.add(aor, phone(b"sip:a@h"), now_ms // 1_000, now_ms)
         child.readers.wake()
 
     def there(*users: int) -> None:
+        """And at the other node, while the storage process of this one sleeps."""
+        child.tables.changes.announce_sleep(READER_STORAGE, child.tables.changes.head)
         for user in users:
             one = binding.Binding(b"sip:b@h", b"c", 1)
             one.version, one.origin = (WALL + world.now) << 16, 2
@@ -271,7 +277,7 @@ def test_when_a_clusterer_does_what(world, child, lines):
     order = bytes((InternalMessage.ORDER,)) + orjson.dumps(activate)
     pipes = child.tables.pipes
     rows = bytes((InternalMessage.ROWS,)) + b"\2\0rows"
-    answer = encode(Frame(FrameKind.ROWS, 1, 2, 7, 1, 1, b"more"))
+    answer = encode(Frame(FrameKind.ROWS, CLUSTER, 2, 7, 1, 1, b"more"))
     event = bytes((InternalMessage.EVENT,)) + b"event"
     foreign = encode(Frame(FrameKind.COUNTS, 9, 2, 7, 1, 1))
     world.steps.extend(
@@ -291,7 +297,7 @@ def test_when_a_clusterer_does_what(world, child, lines):
             (10_700, "the tag is given to node 2", lambda: world.peer.activate("vip", 0, WALL)),
             (10_800, "rows go there", lambda: child.clusterer.put(rows)),
             (10_900, "and come", lambda: world.inbox.append(answer)),
-            (11_000, "a frame of another cluster comes", lambda: world.inbox.append(foreign)),
+            (11_000, "frames of another cluster come", lambda: world.inbox.extend([foreign] * 2)),
             (12_000, "nothing happens", int),
             (21_000, "node 2 leaves", world.leave),
             (21_500, "nobody can hear of a telephone", lambda: here(32)),
@@ -300,6 +306,7 @@ def test_when_a_clusterer_does_what(world, child, lines):
         )
     )
     assert process.serve() == 0
+    assert os.eventfd_read(child.reader_eventfds[READER_STORAGE]) == 2, "whenever some came"
     world.said.append(", ".join(f"{name} {count}" for name, count in world.did.items()))
     assert "\n".join(world.said) == COURSE.strip()
     ((*_, asked),) = child.tables.questions.pop(9)

@@ -14,6 +14,7 @@ from proxy.dialog.profiles import place_of
 from proxy.dialog.states import DialogState
 from proxy.limits import counters as ids
 from proxy.limits.algorithms import RED, SBT, TAILDROP
+from proxy.shm import layout
 from proxy.shm.cluster_page import ClusterPage
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.pipe_layout import Timing
@@ -291,12 +292,36 @@ def test_others_counts_leave_room_for_our_own():
     sites.run(4_000)
     values = two.profiles.counts(b"trunk", WALL // 1000)
     assert 0.65 * two.profiles.groups < len(values) <= 1 + 0.7 * two.profiles.groups
-    assert two.slots.total(ids.CLUSTER_COUNTS_REFUSED) > 0
+    assert two.slots.total(ids.CLUSTER_COUNTS_REFUSED) >= 3_000 - len(values)
     cluster.counts.put(PROFILE, values[0][0], 7)
     sites.run(500)
     assert (values[0][0], 0, 7) in two.profiles.counts(b"trunk", WALL // 1000), "it is known"
     two.call(1)
     assert two.size() == 1
+
+
+def test_a_count_that_a_lock_costs_is_counted_and_heard_the_next_time():
+    sites = Sites()
+    one, two = sites.nodes
+    one.call(1)
+    stripe_at = layout.HEADER_BYTES + (two.profiles.hash_of(KEY) & 255) * layout.LINE
+    two.profiles.arena.lock(stripe_at)
+    sites.run(600)
+    two.profiles.arena.unlock(stripe_at)
+    assert (two.size(), two.slots.total(ids.CLUSTER_COUNTS_REFUSED)) == (0, 1)
+    sites.run(5_000)
+    assert two.size() == 1
+
+
+def test_much_news_is_taken_a_part_at_a_time(monkeypatch):
+    sites = Sites()
+    monkeypatch.setattr("workers.clusterer.counts.NEWS_AT_A_TIME", 2)
+    told = [(PROFILE, b"trunk\0%d" % number, 1) for number in range(3)]
+    sites.trio.clusters[1].counts.hear(2, 1, 99, told, sites.trio.now)
+    one = sites.nodes[0]
+    for more, sizes in ((True, [1, 1, 0]), (False, [1, 1, 1])):
+        assert one.counts.hear(sites.trio.now, sites.trio.wall(1)) == more
+        assert [one.size(key) for _, key, _ in told] == sizes
 
 
 # -- a pair of nodes at each site -----------------------------------------------------------------
@@ -324,7 +349,8 @@ def test_of_a_pair_the_node_with_the_tags_tells_the_calls(pair_and_site):
         assert sites.trio.clusters[active.number].counts.own == {(PROFILE, KEY): 4}
 
 
-def test_with_a_tag_on_each_node_both_tell_their_own(pair_and_site):
+def test_with_a_tag_on_each_node_both_tell_their_own(pair_and_site, monkeypatch):
+    monkeypatch.setattr("workers.clusterer.counts.MEMBERS_AT_A_TIME", 40)  # three turns for all
     sites = pair_and_site
     one, two, _three = sites.nodes
     for number in range(6):

@@ -28,8 +28,8 @@ class Table:
 
     def __init__(self) -> None:
         self.questions = Mailbox.open(4096)
-        self.said: list[str] = []
-        log = SimpleNamespace(error=lambda event, **_: self.said.append(event))
+        self.said: list[tuple[str, object]] = []
+        log = SimpleNamespace(error=lambda event, **what: self.said.append((event, what)))
         config = SimpleNamespace(
             cluster=SimpleNamespace(from_database=True), node=SimpleNamespace(id=1)
         )
@@ -81,8 +81,11 @@ def test_a_node_joins_and_leaves_by_its_row_alone(table):
     assert table.hold(row(1), row(2, state=0), row(3)) == [1, 3]
     assert table.hold(row(1), row(3)) == [1, 3]
     assert table.said == []
-    assert table.hold(row(3)) == [3]
-    assert table.said == ["this node is not in the table"]
+    assert table.hold(row(0), row(3)) == [3]
+    assert table.said == [
+        ("node not usable", {"reason": "row 0: has cluster_id 1 and node_id 0"}),
+        ("this node is not in the table", {"cluster": 1, "node": 1}),
+    ]
 
 
 def test_orders_about_nodes_outlive_the_table_that_they_are_about(table):
@@ -146,6 +149,7 @@ def test_nodes_of_the_file_are_nobody_else_s_affair(table):
 
 
 def test_an_empty_table_says_nothing_until_somebody_asks(table):
+    assert (table.hold(), table.said[0][0]) == ([], "this node is not in the table"), "or at first"
     assert table.hold(row(1), row(2)) == [1, 2]
     assert table.hold() == [1, 2]
     table.nodes.reload(7)
@@ -160,6 +164,9 @@ def test_a_database_that_is_away_takes_no_node_away(table):
     ((order, failure),) = table.answers
     assert order == 7
     assert "the nodes stay" in failure
+    table.hold(status=Status.UNAVAILABLE)
+    table.nodes.tick(table.now + PATIENCE_MS)
+    assert len(table.questions.take(9)) == 1, "a look that has failed is soon repeated"
 
 
 GIVEN = ["4", "2", "3", "bin:10.0.0.3:5555", "0", "6", "20", "sip:10.0.0.3", "a,seed", "office"]
@@ -171,6 +178,8 @@ def test_every_column_of_a_row_counts():
     empty = ["5", "2", "4", "bin:10.0.0.3:5555", "1", "3", "50", None, None, None]
     other = ClusterNode(2, 4, url, db_id=5)
     assert from_rows([GIVEN, empty]) == ([node, other], [])
+    nulls = from_rows([[*empty[:4], None, "3", None, *empty[7:]]])[0]
+    assert nulls == [other._replace(enabled=False, priority=0)]
     largest = from_rows([["6", "65535", "65535", *empty[3:5], "1000", *empty[6:]]])[0]
     assert [each[:2] for each in largest] == [(65_535, 65_535)]
     config: Any = SimpleNamespace(cluster=SimpleNamespace(silence_ms=900))

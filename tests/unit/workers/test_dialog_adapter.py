@@ -27,6 +27,7 @@ from proxy.errors import TableFull
 from proxy.limits import counters as ids
 from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
+from proxy.shm import layout
 from proxy.shm.changes import ChangeRing
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.in_parts import in_parts
@@ -374,6 +375,18 @@ def test_a_member_that_was_joined_before_a_death_is_one(pair):
     assert pair.b.size() == 1
 
 
+def test_a_profile_that_is_locked_holds_up_no_call(pair):
+    members = pair.b.members
+    stripe_at = layout.HEADER_BYTES + (members.hash_of(ALL) & 255) * layout.LINE
+    members.arena.lock(stripe_at)
+    pair.up().end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    assert (pair.b.size(), pair.b.size(b"caller\0alice")) == (0, 1)
+    assert pair.b.hears_of(pair.a)
+    members.arena.unlock(stripe_at)
+    assert pair.b.size(b"caller\0alice") == 0
+    assert pair.b.slots.counters(1).get(ids.LOCK_TIMEOUTS) == 2, "to join it, and to leave it"
+
+
 def test_profiles_are_full(tmp_path):
     pair = Pair(tmp_path)
     for number in range(100_000):
@@ -405,3 +418,11 @@ def test_a_store_of_two_tables_tells_and_scans_both(pair, tmp_path):
     for limit in (7, 1_000):
         tables = [table for found in in_parts(store.scan, limit) for table, _, _ in found]
         assert Counter(tables) == {LOCATION: 40, DIALOGS: 40}
+    for hidden, shown in (({LOCATION}, {DIALOGS: 40}), (set(), {LOCATION: 40, DIALOGS: 40})):
+        store.hide(hidden)
+        records = [record for found in in_parts(store.scan, 1_000) for record in found]
+        assert Counter(table for table, _, _ in records) == shown
+        for table, key, _ in [(LOCATION, b"gone", b""), *records]:
+            ring.note(table, key)
+        assert store.take(7, 0, telling) == 7
+        assert store.take(1_000, 0, telling) == len(records) + (not hidden) - 7

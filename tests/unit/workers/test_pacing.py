@@ -6,10 +6,10 @@ from collections import Counter
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from workers.clocks import monotonic_ms
 from workers.clusterer.process import (
     LONG_NS,
     LONGEST_NAP_MS,
@@ -55,20 +55,30 @@ def test_many_looks_before_their_time_put_off_the_next_no_further():
     assert pacing.free_at == 5_000 + TICK_MS
 
 
-def test_what_comes_while_it_falls_asleep_waits_for_the_next_look_alone():
-    later, pacing = monotonic_ms() + 60_000, Pacing()
+def test_what_comes_while_it_falls_asleep_waits_for_the_next_look_alone(monkeypatch):
+    monkeypatch.setattr("workers.clusterer.process.monotonic_ms", lambda: 5_000)
+    later, pacing = 5_300, Pacing()
     process: Any = SimpleNamespace(
         mailbox=SimpleNamespace(may_sleep=lambda: True),
         pacing=pacing,
         slack=0,
         **dict.fromkeys(("due", "report_at", "tags_at"), later),
     )
-    for is_asleep in (True, False):
+    for is_asleep, pacing.free_at, wait in ((True, 0, 300), (False, 5_001, 1), (False, 4_990, 0)):
+        process.due = later
         process._fall_asleep = lambda found=is_asleep: found
-        assert (ClustererProcess.poll_timeout(process) > 0) == is_asleep
+        assert ClustererProcess.poll_timeout(process) == wait
     assert process.due == pacing.free_at
     process.stores = []
     assert ClustererProcess._fall_asleep(process), "as long as the database names no nodes"
+
+
+@pytest.mark.parametrize(("failing", "of_database"), [(False, False), (True, False), (False, True)])
+def test_it_looks_often_at_what_cannot_wake_it(failing, of_database):
+    config = SimpleNamespace(cluster=SimpleNamespace(from_database=of_database))
+    bus, child = SimpleNamespace(is_failing=failing), SimpleNamespace(config=config)
+    process: Any = SimpleNamespace(moved=5, reported=5, child=child, bus=bus, clusters={})
+    assert ClustererProcess.is_calm.fget(process) == (not failing and not of_database)
 
 
 def test_it_does_not_nap_while_another_node_waits_for_a_snapshot():

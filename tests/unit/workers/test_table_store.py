@@ -208,9 +208,10 @@ def test_a_ring_that_was_overrun(tmp_path):
     pair.run(7_000)
     for number in range(500):
         pair.register(1, b"u%d" % number, A)
+        pair.run(10 * (number == 250))
     pair.register(1, b"u1", A, expires=0)
     pair.run(10_000)
-    assert pair.nodes[1].cluster.wire.tallies["overruns"] == 1
+    assert pair.nodes[1].cluster.wire.tallies["overruns"] == 2
     assert len(pair.users(2)) == 499
     agree(pair)
     pair.close()
