@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections import Counter
 from dataclasses import replace
@@ -208,7 +209,7 @@ def test_who_is_refused_is_named_once_a_minute(clusterer, lines):
     clusterer.bus.take_closed = lambda: {3}
     told = []
     for now in (0, 2_000, WARN_AGAIN_MS - 1, WARN_AGAIN_MS):
-        report.tick(now, WALL)
+        report.tick(500_000 + now, WALL)
         told.append(sum("connection refused" in line for line in lines))
     assert told == [2, 2, 2, 4]
     assert sum("connection refused source=192.0.2.8" in line for line in lines) == 2
@@ -348,10 +349,12 @@ def test_an_epoch_rises_although_the_clock_was_set_back_or_the_file_lost(child):
     third = saved_state.recall(child, 5)
     assert third.epoch == WALL + 2
     nonsense = b'{"epoch": %d, "nodes": [[1]], "synced": 1, "standing": [7, ["x"], ["x", 5]]}'
-    for damaged in (b"[1]", nonsense % saved_state.HIGHEST):
+    more = b'{"nodes": [1], "reached": [[2], "3"], "standing": [[[1], {}]]}'
+    for damaged in (b"[1]", nonsense % saved_state.HIGHEST, more):
         third.file.write_bytes(damaged)
         found = saved_state.recall(child, WALL + 9)
         assert (found.epoch, found.nodes, found.synced, found.standing) == (WALL + 9, None, [], [])
+        assert not found.reached
 
 
 def test_a_file_that_cannot_be_written_is_told_once(child, lines):
@@ -362,6 +365,7 @@ def test_a_file_that_cannot_be_written_is_told_once(child, lines):
         memory.write()
         told.append((memory.failure != "", sum("not written" in line for line in lines)))
     assert told == [(True, 1), (True, 1), (False, 1), (True, 2)]
+    assert re.search(r'file=".*below a file" reason=.*Not a directory', lines[-1])
 
 
 def test_who_is_synced_is_so_after_a_restart(clusterer, child):
@@ -562,6 +566,11 @@ def test_a_node_without_a_key_is_told(child, lines):
     found = [line for line in lines if "node without a key" in line]
     assert len(found) == 2
     assert all(f"node={node}" in line for node, line in zip((2, 3), found, strict=True))
+    topology = Clusterer(child).topology
+    del lines[:]
+    topology.keys = {2: "x" * 40}
+    topology.set_nodes(topology.nodes)
+    assert ["node=3" in line for line in lines] == [True]
 
 
 def test_a_node_that_is_removed_is_not_lost(clusterer, child):
@@ -609,7 +618,7 @@ def test_all_tables_of_policies_are_compared(child, tmp_path):
     assert adapter is not None
     found = [key for rows in in_parts(adapter.scan, 2) for key, _ in rows]
     assert sorted(found) == wanted
-    tables = [adapter.table_of(b"%b\0key" % name) for name in (b"a", b"b", b"c", b"of others")]
+    tables = [adapter.table_of(b"%b\0a\0key" % name) for name in (b"a", b"b", b"c", b"of others")]
     assert tables == [*child.tables.scripts.values(), None]
     assert adapter.body(wanted[0], b"record") is None, "a peer would refuse all that comes with it"
     theirs = encode_record(Record().set(b"text", FOR_EVER, (5, 2), 0))

@@ -170,6 +170,7 @@ def test_a_ban_holds_at_the_other_nodes_but_for_whom_they_trust(child, config, l
         assert bans_of(nodes[0]).ban(host, 300)
     for key, payload in [row for rows in in_parts(one.scan, 100) for row in rows]:
         assert other.commit(key, 0, None, one.body(key, payload))
+        assert not other.commit(b"\000203.0.113.1", 77, None, payload), "a worker was faster"
     ((source, left_ms),) = nodes[1].tables.sources.banned(monotonic_ms())
     assert source_text(source) == "192.0.2.1"
     assert 200_000 < left_ms <= 300_000

@@ -150,7 +150,7 @@ def test_an_address_on_two_nodes_is_told_once(trio, log, lines, kernel):
     trio.run(500)
     node.tick()
     (told,) = [line for line in lines if "address is on two nodes" in line]
-    assert "node=2" in told
+    assert f"address={VIP} tag=vip node=2" in told
 
 
 def test_nothing_is_decided_while_a_dump_is_under_way(trio, log, kernel):
@@ -232,17 +232,21 @@ def test_a_new_clusterer_goes_on_under_the_same_epoch(trio, log, kernel):
     assert node.acts
 
 
-def test_a_tag_is_let_go_even_while_nobody_knows_who_the_others_are(trio, log, kernel):
+def test_a_tag_is_let_go_even_while_nobody_knows_who_the_others_are(trio, log, lines, kernel):
     node = Node(ME, trio, log, str(VIP))
     kernel.here.add(VIP)
     node.tick()
     trio.boot(ME)
+    tags = node.config.cluster.tags
+    settings = node.config.cluster.model_copy(update={"tags": {"first": tags["vip"], **tags}})
+    node.config = node.config.model_copy(update={"cluster": settings})
     node.start({})  # the database is away
     node.tick()
     assert node.acts
     kernel.here.clear()
-    node.tick()
+    node.tick(), node.tick()
     assert not node.acts
+    assert sum(f"address left address={VIP} tag=vip" in line for line in lines) == 1
     node.clusters[1] = trio.clusters[ME]
     node.tick()
     assert not node.acts
@@ -375,4 +379,4 @@ def test_without_netlink_the_other_tags_go_on(trio, log, lines, monkeypatch):
     node = Node(ME, trio, log, str(VIP))
     assert node.watch.fd == -1
     assert not node.tick()
-    assert "addresses cannot be watched" in lines[-1]
+    assert 'addresses cannot be watched reason="[Errno 97]' in lines[-1]
