@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import cast
 
@@ -24,6 +25,7 @@ from workers.logs import Log
 from workers.storage.database import Database, TooSlow
 from workers.storage.reachable import Unavailable
 from workers.storage.setup import check, create
+from workers.storage.subscribers import add_user
 from workers.testing.fake_worker import KeptLog
 
 IDLE_S = 0.2
@@ -143,6 +145,41 @@ def test_a_slow_question_of_a_policy_is_asked_once_and_is_its_own_trouble(
     assert sum(each == SLOW for each in proxy.asked) == 1
     assert database.fetch(ONE) == [(1,)]
     assert log.events == []
+
+
+LIMITS = {  # for rows that others lock, for silence in a transaction, a question, and its rows
+    "mysql": (
+        "SELECT @@innodb_lock_wait_timeout, @@idle_transaction_timeout, @@max_statement_time,"
+        " @@sql_select_limit",
+        (1, 5, 2.5, 7),
+    ),
+    "postgresql": (
+        "SELECT current_setting('lock_timeout'),"
+        " current_setting('idle_in_transaction_session_timeout'),"
+        " current_setting('statement_timeout')",
+        ("1s", "5s", "2500ms"),
+    ),
+}
+
+
+def test_a_server_knows_our_limits_and_ends_a_password_that_another_tool_changes(sql_server, log):
+    url = sql_server.url("limits")
+    assert "trigger sipherd_one_password made" in create(url)
+    assert create(url) == []
+    add_user(url, "bob", "example.com", "example.com", "first")
+    database = Database(url, log)
+    asked, limits = LIMITS[database.engine.dialect.name]
+    hashes = text("SELECT length(ha1_sha256), length(ha1_sha512t256), ha1b FROM subscriber")
+
+    def change(connection: Connection, columns: str) -> object:
+        database.bound(connection, 2.5, 7)
+        assert connection.execute(text(asked)).one() == limits
+        connection.execute(text(f"UPDATE subscriber SET {columns}"))
+        return connection.execute(hashes).one()
+
+    for columns, left in (("ha1b = 'a'", (64, 64, "a")), ("ha1 = 'b', ha1b = 'c'", (0, 0, "c"))):
+        assert database.transaction(partial(change, columns=columns)) == left
+    database.close()
 
 
 def test_tables_are_made_where_each_needs_a_primary_key(mariadb):

@@ -16,7 +16,9 @@ from loadtests.nodes.servers import wait_for
 from loadtests.nodes.stored_node import Node
 from proxy.errors import SipherdError
 from tests.storage.conftest import MakeNode
+from tests.unit.storage.sharing import LOG
 from workers.control.health import HealthStatus, look
+from workers.storage.redis_store import Store
 from workers.storage.setup import check, create
 from workers.storage.subscribers import add_user
 
@@ -174,6 +176,18 @@ def test_by_tls(certificate, make_nodes, make_phone, tmp_path):
         assert set(server.registered()) == {"alice"}
     finally:
         server.stop()
+
+
+def test_news_say_whether_they_are_all(redis_server):
+    store = Store(redis_server.address(), LOG)
+    assert (store.ask(store.written_at), store.ask(store.news, "0-0")) == (0, ({}, "0-0", True))
+    for place, aor in (("7-0", "a"), ("8-0", "b"), ("9-1", "c")):
+        redis_server.do("XADD", "sipherd:changes", place, aor, "version")
+    assert (store.written_at(), store.place()) == (9, "9-1")
+    assert store.news("7-0") == ({b"b": b"version", b"c": b"version"}, "9-1", True)
+    redis_server.do("XDEL", "sipherd:changes", "7-0")
+    assert not store.news("7-0").has_all, "others may have gone with it"
+    store.close()
 
 
 def test_a_server_that_cannot_be_used_is_a_sentence(redis_server, replica):

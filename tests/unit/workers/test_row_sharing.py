@@ -201,19 +201,6 @@ def test_a_row_that_was_changed_on_one_node_is_changed_in_its_place_on_the_other
             assert found == [(number, "a.example", attrs)]
 
 
-def test_a_table_that_is_filled_anew_is_empty_nowhere_else(child, tmp_path, lines):
-    side, now, found = Side(child, tmp_path, 1, "domain"), wall_ms(), []
-    numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 21)"
-    in_database(side, f"INSERT INTO domain (domain) {numbers} SELECT i || '.example' FROM n")
-    side.thread._rows.look(now)
-    in_database(side, "DELETE FROM domain")
-    for seconds in (1, 60, 62):
-        gone = side.thread._rows.look(now + 1_000 * seconds)
-        found.append(len(gone.get("domain", ())))
-    assert found == [0, 0, 21]
-    assert sum("many rows are gone table=domain rows=21" in line for line in lines) == 1
-
-
 def test_what_cannot_be_shared_keeps_no_other_row_out(child, tmp_path, lines):
     """A table that has no key or is missing, a row that is refused, and one that is too long."""
     one, other = (Side(child, tmp_path, number, "keyless", "domain") for number in (1, 2))
@@ -296,11 +283,11 @@ def test_what_is_cached_of_other_names_goes_with_their_rows(child, table, kind):
 
 
 @pytest.mark.parametrize("is_filled_anew", [False, True])
-def test_a_table_that_is_suddenly_empty_is_waited_for(child, tmp_path, is_filled_anew):
+def test_a_table_that_is_suddenly_empty_is_waited_for(child, tmp_path, lines, is_filled_anew):
     """Many fill a table anew: no other node may lose its users meanwhile."""
     one, now = Side(child, tmp_path, 1), wall_ms()
     add_user(one.url, "stays", "example.com", "example.com", "secret")
-    rows = [(f"u{number}", "example.com") for number in range(150)]
+    rows = [(f"u{number}", "example.com") for number in range(21)]
 
     insert = "INSERT INTO subscriber (username, domain) VALUES (?, ?)"
     delete = "DELETE FROM subscriber WHERE (username, domain) = (?, ?)"
@@ -311,7 +298,8 @@ def test_a_table_that_is_suddenly_empty_is_waited_for(child, tmp_path, is_filled
                 database.executemany(statement, rows)
         found = one.thread._rows.look(now + second * 1_000)
         changed.append(len(found.get("subscriber", ())))
-    assert changed == ([151, 0, 0, 0, 0] if is_filled_anew else [151, 0, 0, 150, 0])
+    assert changed == ([22, 0, 0, 0, 0] if is_filled_anew else [22, 0, 0, 21, 0])
+    assert sum("many rows are gone table=subscriber rows=21" in line for line in lines) == 1
 
 
 @pytest.mark.parametrize("is_new", [False, True])
