@@ -28,7 +28,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from proxy.constants import TRANSPORTS, UDP
+from proxy.constants import SIP_PORT, TRANSPORTS, UDP
 from proxy.errors import SipherdError
 from proxy.limits.bounds import SQL_ROWS
 from proxy.routing.auth.answer_cache import AnswerCache
@@ -47,6 +47,7 @@ from proxy.sip.header_ids import CONTACT, FROM, RECORD_ROUTE, TO, VIA
 from proxy.sip.headers import parse_contacts
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import ack_for, cancel_for
+from proxy.sip.uri import parse_uri
 from proxy.storage.kinds import Fields, Kind, Status, field_of
 from workers.settings.file import load
 from workers.settings.policy_script import load_policy
@@ -309,12 +310,13 @@ class PolicyKit:
         lines = [f"Contact: <{contact}>" + (f";q={q}" if q else ""), "Expires: 3600"]
         lines += [f"Path: {path}", "Supported: path"] if path else []
         domain = aor.rpartition("@")[2]
-        place = source or contact.rpartition("@")[2].partition(";")[0]
+        place = source or parse_uri(contact.encode()).hostport.decode()
+        if ":" not in place.rpartition("]")[2]:
+            place += f":{SIP_PORT}"
         message = parse(self._text("REGISTER", f"sip:{domain}", aor, aor, place, lines))
         worker = self.world.worker
-        phone = address(place if ":" in place else f"{place}:5060")
         listener = worker.identity.listeners[0].hostport
-        result = worker.registrar.save(message, phone, listener, worker.wall_ms)
+        result = worker.registrar.save(message, address(place), listener, worker.wall_ms)
         if result.status != 200:
             raise SipherdError(f"{contact} cannot be registered: {result.reason.decode()}")
 

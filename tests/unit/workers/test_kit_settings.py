@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from proxy.errors import SipherdError
 from proxy.routing.questions.http_lookup import PUSH_URL
 from proxy.sip.description import description_of
 from workers.policy_kit import PolicyKit
@@ -149,12 +150,13 @@ def test_pipes_and_profiles_have_the_names_and_limits_of_the_file(kit):
     assert last == ["INVITE", "INVITE", "486 Bu", "503 Se"]
 
 
-def test_the_media_of_a_call_passes_an_engine(kit):
-    more = '[dialog]\nenabled = true\n[media]\nrtpengine = ["192.0.2.7:2223"]\n'
+@pytest.mark.parametrize(("at", "named"), [("192.0.2.7", b"IP4 192.0.2.7"), ("[::7]", b"IP6 ::7")])
+def test_the_media_of_a_call_passes_an_engine(kit, at, named):
+    more = f'[dialog]\nenabled = true\n[media]\nrtpengine = ["{at}:2223"]\n'
     office = kit(more)
     office.register("sip:bob@office.example", "sip:bob@192.0.2.2:5060")
     _, invite = office.receive(CALL)
-    assert b"c=IN IP4 192.0.2.7\r\n" in description_of(invite.message)
+    assert b"c=IN %b\r\n" % named in description_of(invite.message)
 
 
 def test_gateways_have_as_many_calls_and_routes_the_order_that_the_test_says(kit):
@@ -188,3 +190,38 @@ def test_a_phone_that_sleeps_gets_a_push(kit):
     office.advance(1.5)
     ((url, body),) = office.web.asked
     assert (url, json.loads(body)["prid"]) == (PUSH_URL, "00fc")
+
+
+def test_tables_bans_and_the_database_have_the_limits_of_a_server(kit):
+    policy = (
+        "async def on_request(request):\n"
+        "    rows = await request.sql_query(ROWS, n=int(request.uri.user))\n"
+        "    request.reply(299, f\"{len(rows.rows)} {request.table('seen').increment('a')}\")\n"
+        "    request.ban('192.0.2.9', 7)\n"
+        "ROWS = 'WITH t(i) AS (SELECT 1 UNION SELECT i + 1 FROM t WHERE i < :n) SELECT i FROM t'\n"
+    )
+    for bans in (False, True):
+        office = kit(
+            f"[tables.seen]\nseconds = 3\n[flood]\nenabled = {str(bans).lower()}\n", policy
+        )
+        for rows, said in ((200, "200 1"), (201, "0 2"), (1, "1 1")):
+            assert office.request("OPTIONS", f"sip:{rows}@office.example")[-1].line == f"299 {said}"
+            office.advance(2)
+        assert office.banned == ({"192.0.2.9": 7} if bans else {})
+
+
+def test_a_test_says_where_phones_are_and_hears_of_its_mistakes(kit):
+    office = kit(gateways={"a": {"members": {"north": {"uri": "sip:192.0.2.50"}}}})
+    office.register("sip:bob@office.example", "sip:bob@192.0.2.2", q="0.1")
+    office.register("sip:bob@office.example", "sip:bob@10.0.0.3", path="<sip:192.0.2.60;lr>")
+    first = office.request("MESSAGE", "sip:bob@office.example")[-1]
+    assert [first.to.port, first.to.host] == [5060, b"192.0.2.60"]
+    assert str(office.answer(first, 480)[-1]) == "192.0.2.2:5060 MESSAGE sip:bob@192.0.2.2"
+    for contact in ("sip:192.0.2.3", "sip:carol@[2001:db8::3]", "sip:carol@[2001:db8::3]:7;ob"):
+        office.register("sip:carol@office.example", contact)
+    with pytest.raises(SipherdError, match="cannot be registered"):
+        office.register("sip:bob@elsewhere.example", "sip:bob@192.0.2.2")
+    with pytest.raises(SipherdError, match="there is no gateway south"):
+        office.gateway("south", up=False)
+    with pytest.raises(SipherdError, match="routes name south, which is none"):
+        kit(routes={"49": ["south"]})
