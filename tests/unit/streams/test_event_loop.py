@@ -41,6 +41,11 @@ def test_a_request_and_its_answer() -> None:
             server.send(again(source), answer)
         server.turns()
         assert phone.recv(4096) == b"\r\n" + b"".join(answers)
+        server.send(address_by(source, TCP), REQUEST % (3, 3))  # by its address alone
+        server.send(address_by(source, TCP, source.flow + (1 << 32)), REQUEST % (4, 4))
+        server.mailbox.put((source.flow + (1 << 32)).to_bytes(8, "little"))  # nor is there such
+        server.turns()
+        assert (phone.recv(4096), server.workers.unsent) == (REQUEST % (3, 3), [REQUEST % (4, 4)])
 
 
 def test_what_nobody_answers_is_repeated_to_the_workers() -> None:
@@ -118,6 +123,7 @@ def test_all_that_connections_do_is_counted() -> None:
 
 
 def test_an_outgoing_connection_is_used_again() -> None:
+    began = int(time.time())
     with harness(host="127.0.0.3") as server, socket.create_server(("127.0.0.1", 0)) as trunk:
         to = address_by(address_of(b"127.0.0.1", trunk.getsockname()[1]), TCP)
         server.send(to, REQUEST % (1, 1))
@@ -131,6 +137,9 @@ def test_an_outgoing_connection_is_used_again() -> None:
             server.turns()
             assert accepted.recv(4096) == REQUEST % (3, 3)
             assert server.events == [], "it can sleep"
+            (flow,) = server.flows.flows()
+            assert flow[2:6] == (False, STREAM_LISTENERS, TCP, True)
+            assert began <= flow.opened_at <= time.time()
             server.loop.timers.fire_due(server.loop.now + 60)
             assert server.loop.connections, "who is called need not say anything"
         server.turns()
@@ -479,13 +488,14 @@ def test_an_operator_closes_a_connection_and_not_its_successor() -> None:
         second.close()
 
 
-def test_each_message_has_four_seconds_however_it_trickles_in(monkeypatch) -> None:
+@pytest.mark.parametrize("ends", [False, True])
+def test_each_message_has_four_seconds_however_it_trickles_in(ends: bool, monkeypatch) -> None:
     first, second = REQUEST % (1, 1), REQUEST % (2, 2)
     pieces = {
         0: first[:50],
         2: first[50:60],
         3: first[60:] + second[:50],
-        6.9: second[50:60],
+        6.9: second[50:] if ends else second[50:60],
         7.1: b"",
     }
     with harness() as server, server.call() as phone:
@@ -496,7 +506,7 @@ def test_each_message_has_four_seconds_however_it_trickles_in(monkeypatch) -> No
             server.events = server.loop.rest(0.01)  # which is no sleep where something is over
             server.turns()
             left.append(len(server.loop.connections))
-        assert left == [1, 1, 1, 1, 0]
+        assert left == [1, 1, 1, 1, ends]
 
 
 def test_who_will_never_answer_gives_requests_back_at_once() -> None:

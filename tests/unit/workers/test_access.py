@@ -18,6 +18,7 @@ from proxy.routing.auth.user_questions import subscriber_key
 from proxy.routing.questions.pending import LATE, Pending
 from proxy.storage.kinds import Kind, Status
 from tests.scenarios.world import World
+from tests.shm.shm_family import run
 from workers.child import Child
 from workers.control.commands import Commands
 from workers.internal_messages import InternalMessage
@@ -319,3 +320,6 @@ def test_the_timekeeper_drops_what_nobody_may_believe(child, tables, pauses, mon
     pauses.clear(), monkeypatch.setattr("workers.timekeeper.process.SWEEP_BATCH", 4)
     sweeper.forget(now + 1000)
     assert (tables.answers.count, len(pauses) > 5) == (0, True)
+    assert run(lambda: [tables.answers.acquire(3), tables.answers.slabs.take(99, 3, 0)]) == 0
+    sweeper.forget(now + 1000)
+    assert tables.answers.leaks_recovered == 1, "and what a dead writer had taken"

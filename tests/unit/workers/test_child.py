@@ -13,7 +13,9 @@ from types import SimpleNamespace
 import pytest
 
 from proxy.errors import ConfigError, ShmError, SipherdError
-from workers.child import Child, ChildSpec, ExitCode, run_target
+from workers.child import Child, ChildSpec, Commit, ExitCode, run_target
+from workers.revision import ConfigRevision
+from workers.supervisor.process import Supervisor
 from workers.supervisor.resources import Resources
 from workers.supervisor.restarts import Expected, Replace, decide, note_failure
 from workers.supervisor.signals import AT_ONCE, SupervisorWait
@@ -207,6 +209,38 @@ def test_what_a_child_says_by_its_exit_status(error, at_start, later, said, chil
     assert run_target(child, ChildSpec("x", fail)) == later
     for line, words in zip(lines, said * (3 - len(said)), strict=True):
         assert f"]: {words}" in line
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_it_goes_by_an_offer_once_that_holds_and_may_take_its_time(child: Child, lines, fails):
+    def prepare(candidate: Child) -> Commit | None:
+        asked.append(candidate)
+        if fails:
+            raise ValueError("no")
+        return None if len(asked) < 2 else lambda: taken.append(child.script)
+
+    asked, taken, board, found = [], [], child.board, []
+    child.prepare = prepare
+    board.put(ConfigRevision(child.config, b"new")), board.offer()
+    for step in (int, int, int, lambda: board.settle(holds=not fails), int):
+        step(), child.beat()
+        found.append((board.answer_of(child.slot), child.script, board.active(child.slot)))
+    if fails:
+        assert (found, len(asked)) == ([(False, b"", 1)] * 5, 1)
+        assert "cannot take over the configuration error=ValueError('no')" in lines[-1]
+    else:
+        assert found == [(None, b"", 1), *[(True, b"", 1)] * 2, *[(True, b"new", 2)] * 2]
+        assert (asked, asked[0].tables, taken) == ([asked[0]] * 2, child.tables, [b"new"])
+
+
+def test_a_child_that_the_system_refuses_its_share_says_so(log, lines):
+    def enter_child(*_: object) -> None:
+        raise MemoryError
+
+    held = SimpleNamespace(enter_child=enter_child)
+    ours = SimpleNamespace(resources=held, slots=[], generations=SimpleNamespace(all=[]), log=log)
+    assert Supervisor._be_child(ours, slot()) == ExitCode.CRASHED
+    assert 'could not begin what="udp worker" reason="no memory"' in lines[-1]
 
 
 def test_a_fork_that_answers_a_question_says_nothing_for_its_parent(child: Child) -> None:

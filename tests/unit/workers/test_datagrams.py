@@ -15,14 +15,16 @@ import pytest
 
 from proxy.limits import counters as ids
 from proxy.limits.source import source_of
+from proxy.shm.draining_calls import DrainingCalls
 from proxy.shm.flood_guard import FloodGuard
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.shards import Shards
 from proxy.shm.sources import Sources
 from proxy.sip.address import Address, address_of
-from proxy.sip.scanner import hash_call_id
+from proxy.sip.scanner import call_id_hash, hash_call_id
 from proxy.transaction.layer import Transaction
+from workers.udp.dispatch import Predecessor
 
 if TYPE_CHECKING:
     from workers.udp.datagrams import DatagramSocket
@@ -197,7 +199,7 @@ def test_what_stands_alone_stays(ours, peers, dispatch, inboxes):
     assert received(ours, dispatch, inboxes) == ([register], [invite])
 
 
-def test_what_goes_to_another_node_or_is_banned_keeps_nothing_behind_it(ours, peers, dispatch):
+def test_what_goes_elsewhere_or_is_banned_keeps_nothing_behind_it(ours, peers, dispatch):
     sources, stranger = Sources.create(None, 64, unit=1_000, density=99, seed=7), "127.0.0.9"
     sources.keep_out(source_of(stranger), 9_000, 0)
     ours.guard = FloodGuard(sources, dispatch.counters, ids.FLOOD_STOPPED, ids.FLOOD_DISPLACED, int)
@@ -205,9 +207,12 @@ def test_what_goes_to_another_node_or_is_banned_keeps_nothing_behind_it(ours, pe
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as banned:
         banned.bind((stranger, 0))
         banned.sendto(b"REGISTER banned", port_of(ours))
-    for data in (b"REGISTER theirs", b"REGISTER ours"):
+    kept, before = DrainingCalls.create(None), of_the_other(b"REGISTER sip:a")
+    kept.add(call_id_hash(before))
+    dispatch.precede([Predecessor(1, kept, dispatch.inboxes[1], (0,))])
+    for data in (b"REGISTER theirs", before, b"REGISTER ours"):
         peers[0].sendto(data, port_of(ours))
-    assert received(ours, dispatch, dispatch.inboxes) == ([b"REGISTER ours"], [])
+    assert received(ours, dispatch, dispatch.inboxes) == ([b"REGISTER ours"], [before])
 
 
 def test_a_backlog_spreads(ours, peers, dispatch, inboxes):

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from copy import copy
 from operator import itemgetter
 from pathlib import Path
+from types import SimpleNamespace
 
 import orjson
 import pytest
@@ -122,6 +124,27 @@ def test_many_calls_are_seen_to_in_stretches_with_signs_of_life_between(node, pa
     node.tracker.store.set_time((NOW + 5) * 1_000)
     Lifetimes(node.child, node.tracker, None).sweep()
     assert (node.table.count, len(pauses)) == (0, 2)
+
+
+@pytest.mark.parametrize(("is_crowded", "graves"), [(False, [10, 1]), (True, [100, 100])])
+def test_long_walks_go_on_in_stretches_and_fast_where_room_is_wanted(
+    child, pauses, is_crowded, graves, monkeypatch
+):
+    """While nothing changes, one stretch a second."""
+    monkeypatch.setattr(Config, "replicates", lambda self, content: True)
+    child.tables.cluster = ClusterPage.create(None, 7)
+    node, done = Node(child), Counter()
+    node.call()
+    node.keeper._lifetimes = SimpleNamespace(
+        **dict.fromkeys(("grave_cursor", "member_cursor"), 1),
+        is_crowded=is_crowded,
+        sweep=int,
+        sweep_graves=lambda before: done.update(["graves"]),
+        sweep_profiles=lambda: done.update(["members"]) or 0,
+    )
+    for second, wanted in enumerate(zip(graves, (10, 1), strict=True), 1):
+        done.clear(), pauses.clear(), node.tick(second)
+        assert ((done["graves"], done["members"]), len(pauses) > sum(wanted)) == (wanted, True)
 
 
 def test_a_call_that_somebody_changes_meanwhile_is_not_written(node):

@@ -171,6 +171,7 @@ def test_other_nodes_hear_of_an_answered_call_and_so_many_others_are_known(
     for name in b"abcd":
         record = DialogRecord(b"%c\0a" % name, from_uri=b"sip:" + ALICE, to_uri=b"sip:" + BOB)
         record.created_ms = record.ended_ms = NOW * 1_000
+        record.source = b"203.0.113.8:5060"
         record.answered_ms, record.state = NOW * 1_000 * (name == ord("d")), DialogState.DELETED
         assert table.commit(record.key, 0, encode(record), NOW, units_of(record.state))
     for name in b"abacbcad":

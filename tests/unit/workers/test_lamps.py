@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 
 import pytest
@@ -9,7 +10,7 @@ import pytest
 from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
-from proxy.shm.changes import ChangeRing
+from proxy.shm.changes import READERS, ChangeRing
 from proxy.shm.cluster_page import ClusterPage
 from proxy.shm.row_page import RowPage
 from proxy.shm.table_ids import DIALOGS, LOCATION
@@ -92,6 +93,11 @@ def office(child: Child) -> Office:
 
 def test_it_rests_until_somebody_watches(office):
     assert office.wait_ms == REST_MS
+    office.child.readers.eventfds.extend([bell := os.eventfd(0, os.EFD_NONBLOCK)] * READERS)
+    office.child.tables.changes.note(LOCATION, b"somebody"), office.child.readers.wake()
+    assert os.eventfd_read(bell) == 1, "a change ends its sleep"
+    os.close(bell), office.told(0.1)
+    assert office.wait_ms == TURN_MS, "and more may follow"
     office.watch()
     (dark,) = office.shown()
     assert office.wait_ms == TURN_MS
@@ -234,3 +240,5 @@ def test_who_does_not_act_tells_nobody_until_it_does(child):
     office.told(70)
     page.set_tag(b"vip", 2 << 16 | 7, active=True)
     assert len(office.told(61)[InternalMessage.NOTIFY]) == 1, "also of what was told long ago"
+    page.set_horizon(77, 88, 5)
+    assert office.lamps._horizon(99) == (7, 99, 0, 77), "what has run out goes at once"

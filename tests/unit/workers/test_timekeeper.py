@@ -247,15 +247,17 @@ def test_what_was_removed_is_forgotten_once_every_node_knows_it(
     gateways.tell(WANTED, b"north", b"\1", long_ago), gateways.forget(WANTED, b"north", long_ago)
     sweeper, left, tables = Sweeper(child), [], (records, child.tables.destinations)
     locks = [(each, number) for each in tables for number in range(each.stripe_mask + 1)]
-    for turn, (known, busy) in enumerate(((0, []), (1 << 62, locks), (1 << 62, []))):
-        page.set_horizon(1 << 62, known, 5)  # phones have long run out by themselves
+    late = 1 << 62
+    turns = ((late, 0, []), (0, late, []), (late, late, locks), (late, late, []))
+    for turn, (before, known, busy) in enumerate(turns):
+        page.set_horizon(before, known, 5)
         for table, number in busy:
             table.acquire(number)
         sweeper.tick(100.0 * turn, int(time.time()))
         for table, number in busy:
             table.arena.unlock(table.stripe_at(number))
         left.append(tuple(table.count for table in tables))
-    assert left == ([(1, 1), (1, 1), (0, 0)] if is_shared else [(0, 0)] * 3)
+    assert left == ([*[(1, 1)] * 3, (0, 0)] if is_shared else [(0, 0)] * 4)
     assert child.tables.slots.total(counters.LOCK_TIMEOUTS) == len(tables) * is_shared
 
 
@@ -376,19 +378,23 @@ def test_feedback_pipes_get_their_drop_rate(child):
     assert dump.pipe.drop_rate == 750
 
 
-def test_the_load_is_that_of_a_second(child):
+def test_the_load_is_that_of_a_second(child, tmp_path, monkeypatch):
     """Feedback takes one step in it, though queues are looked at more often."""
-    steps: list[int] = []
+    steps: list[tuple[int, float]] = []
+    monkeypatch.setattr("workers.timekeeper.load.STAT", stat := tmp_path / "stat")
 
     class Noting(LoadGauge):
         def feed_back(self, load: float, now_ms: int) -> None:
-            steps.append(now_ms)
+            steps.append((now_ms, load))
 
     gauge = Noting(child)
     child.tables.pipes.check(b"calm", 90, FEEDBACK, 10_000)
     for tenth in range(100, 131, 2):
+        busy = max(0, tenth - 116)  # from then on
+        stat.write_text(f"cpu {busy} 0 0 {tenth - busy} 0")
         gauge.tick(tenth / 10)
-    assert steps == [10_000, 11_000, 12_000, 13_000]
+    assert steps == [(10_000, 0.0), (11_000, 0.0), (12_000, 0.4), (13_000, 1.0)]
+    assert child.tables.pipes.arena.u64(pipe_view.at.LOAD) == 10_000
 
 
 def test_unused_pipes_expire(child):
@@ -445,6 +451,10 @@ def test_shares_of_workers_and_of_all(child):
     used[1_002] = 0  # it is gone, and its row is not yet
     load.tick(81.0)
     assert found() == [0, 0, 1, 0]
+    used[1_003] += 7_200_000_000
+    load.tick(85.0)
+    columns = (counters.LOAD_ALL, counters.LOAD1M_ALL, counters.LOAD10M_ALL)
+    assert [slots.total(each) for each in columns] == [60, 60 // 60, 100 // 72]
 
 
 def test_the_most_that_was_in_use_stays(child):

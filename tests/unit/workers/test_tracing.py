@@ -25,7 +25,7 @@ from workers.internal_messages import InternalMessage
 from workers.settings.tracing import TraceSettings
 from workers.tables.folder import MESSAGES
 from workers.tracer.collectors import AGAIN_S, HELD_BYTES, collector_of
-from workers.tracer.process import BATCH, TURN_MS, Tracer
+from workers.tracer.process import BATCH, IDLE_MS, NUMBERS, TURN_MS, Tracer
 from workers.tracer.trace_memory import TraceMemory
 from workers.udp.tap import Tap
 from workers.udp.tracing import TraceFollower
@@ -273,10 +273,32 @@ def test_whoever_has_asked_for_a_trace_sees_its_end(child):
 def test_a_new_trace_gets_no_messages_of_one_that_has_just_ended(child):
     numbers = []
     with World(child) as world:
-        for name in ("one", "two", "three"):
-            numbers += [each.number for each in world.begin(name, "udp:127.0.0.1:9")]
-            world.order(b'{"end":"%s"}' % name.encode())
-    assert numbers == [1, 2, 3]
+        world.begin("stays", PAGE)
+        for _ in range(NUMBERS + 1):
+            numbers.append(world.begin("goes", PAGE)[1].number)
+            world.order(b'{"end":"goes"}')
+    assert numbers == [*range(2, NUMBERS + 1), 2, 3]
+
+
+def test_a_copy_goes_to_those_that_want_it_and_is_forgotten_in_time(child, lines):
+    way, path = SERVER.sockaddr + PHONE.sockaddr, child.config.node.runtime_dir / MESSAGES
+    with socket.create_server(("127.0.0.1", 0)) as listener, World(child) as world:
+        there = f"tcp:127.0.0.1:{listener.getsockname()[1]}"
+        world.begin("one", PAGE), world.begin("two", there)
+        assert f"trace began name=two collector={there}" in lines[-1]
+        for bit in (1, 3):
+            child.tables.traced.push(1 << bit, way, 1_000_000_000_000, BYE)
+        with listener.accept()[0] as two:
+            world.order(b'{"end":"nobody"}')
+            with World(child):  # its successor has no such connection
+                assert [each.name for each in decode(child.tables.traces.read())] == ["one"]
+            world.order(b'{"end":"two"}')
+            assert 'trace ended name=two reason="asked to"' in lines[-1]
+            assert (two.recv(9), child.tables.slots.total(TRACED)) == (b"", 1)
+        for wall_ms, kept in ((1_100_000, 1), (9_000_000_000, 0)):
+            wait_ms = world.tracer.turn(time.monotonic() + wall_ms, wall_ms)
+            assert len(KeptMessages.join(str(path)).of_call(b"1", 9)) == kept
+        assert wait_ms == IDLE_MS
 
 
 def test_a_collector_that_does_not_read_costs_a_bound(child):

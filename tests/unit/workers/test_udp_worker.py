@@ -32,6 +32,7 @@ from proxy.sip.scanner import call_id_hash, hash_call_id
 from proxy.storage.kinds import Kind, decode_question
 from proxy.transaction.states import State
 from tests.scenarios.telephone import Telephone
+from tests.unit.workers.test_live_settings import with_one
 from tests.unit.workers.test_resolver import DnsServer
 from tests.unit.workers.test_whole_worker import Office
 from workers.child import Child
@@ -382,6 +383,16 @@ def test_who_takes_the_place_of_a_dead_worker_answers_what_waited_there(child, t
         assert counts == [4, 3]
 
 
+def test_what_waits_at_another_node_runs_out_by_the_tag_of_the_phones(child, tmp_path):
+    with office_with(child, tmp_path / "own") as office:
+        page = child.tables.cluster = ClusterPage.create(None, 7, ["vip"])
+        page.set_horizon(77, 88, 5)
+        child.config = with_one(child.config, "location", "sharing_tag", "vip")
+        before = int(time.time())
+        node, now, *rest = Inheritance(child, office.worker.loop.core, None)._horizon()
+        assert (node, before <= now <= time.time(), rest) == (0, True, [5, 77])
+
+
 def test_a_phone_that_rang_for_a_dead_worker_rings_for_nobody(child, tmp_path):
     """Else a node that shares our address would leave the answer to it."""
     with office_with(child, tmp_path / "own", dialog={"enabled": True}) as office:
@@ -442,13 +453,15 @@ def test_a_phone_that_the_database_keeps_waiting_is_refused_in_time(child, tmp_p
 
 def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
     push, storage = {"url": "http://127.0.0.1:1/"}, {"mode": "sql-only", "urls": ["sqlite:///x.db"]}
-    with office_with(child, tmp_path / "one", push=push) as office:
-        assert office.worker.worker.waker is not None
+    with office_with(child, tmp_path / "one", push=push, limits={"timer_c_seconds": 500}) as office:
+        first = office.worker.worker
+        assert (first.waker is not None, first.timer_c) == (True, 500.0)
     with office_with(child, tmp_path / "two", storage=storage, nat={"ping": 0}) as office:
         worker = office.worker.worker
         assert (worker.waker, worker.remote.expire in office.worker.loop.waits) == (None, True)
         assert office.worker.rest_s() == IDLE_SECONDS
         assert worker.registrar.table is not child.tables.location
+        assert worker.shedder.salt != first.shedder.salt, "what one refuses another may take"
 
 
 def test_a_reload_forgets_no_domain_of_the_database(child, tmp_path):

@@ -18,6 +18,7 @@ from proxy.constants import STREAM_LISTENERS, TCP
 from proxy.dialog.states import DialogState
 from proxy.limits import counters as ids
 from proxy.limits import measures
+from proxy.limits.source import source_of
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
 from proxy.sip.address import Address, address_by
 from proxy.sip.message import Message, parse
@@ -35,6 +36,7 @@ from workers.settings.streams import StreamSettings
 from workers.tables.streams import StreamTables
 from workers.udp.lifecycle import OPEN_S
 from workers.udp.process import UdpWorker
+from workers.udp.socket_filter import attach, program
 
 BYE = (
     b"BYE sip:a@example.com SIP/2.0\r\nVia: SIP/2.0/UDP 127.0.0.1;branch=z9hG4bKbye;rport\r\n"
@@ -204,6 +206,21 @@ def test_each_second_it_looks_at_its_load_and_who_traces(office):
     assert office.worker.loop.traffic.tap is not None
 
 
+def test_it_works_by_the_clock_while_it_serves_and_takes_no_filter_over(office):
+    worker, done = office.worker, []
+    worker.works = SimpleNamespace(look=lambda: done.append("work"))
+    worker.trimmer = SimpleNamespace(watch=done.append)
+    attach(office.child.sockets[0][0], program(1, 65_536))  # of a worker that was killed
+    office.order(WorkerCommand.SERVE)
+    worker.layer.serve(invite(), SOMEWHERE, 0, TransactionUser())
+    worker.loop.take()
+    assert office.ask(register("u" * 60, office.phone.getsockname()[1], domain="example.com"))
+    office.order(WorkerCommand.DRAIN)
+    done[2:] = []
+    worker.loop.let_time_pass(worker.worker.now + 1.0)
+    assert done == [worker.layer.taken, "work", worker.layer.taken]
+
+
 def test_who_sleeps_is_woken_for_what_is_his(office):
     """Another worker by its calls, and who follows the registrations by each."""
     tables, bells = office.child.tables, [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(2)]
@@ -343,6 +360,9 @@ def test_what_a_busy_lock_kept_from_a_call_is_written_in_a_later_turn(office, li
 
 def test_who_sends_too_much_is_not_heard(office):
     office.order(WorkerCommand.SERVE)
+    bans = office.worker.worker.toolbox.bans
+    bans.note_wrong_password("127.0.0.1")  # which nobody is to count
+    bans.over(source_of("127.0.0.9"), 60_000)  # in the very first moment of a unit
     heard = [len(office.ask()) for _ in range(30)]
     assert heard[:9] == [1] * 9
     assert heard[-1] == 0
