@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -88,6 +88,30 @@ def changes(text: str) -> str:
 )
 def test_a_recurrence_holds_at_its_times(text, expected):
     assert changes(BERLIN + text) == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "begins", "ends"),
+    [
+        ("20200101T083059||1M2S|DAILY", "2026-10-25 08:30:59", "2026-10-25 08:32:01"),
+        ("20260101T013000||PT3H|DAILY", "2026-03-09 01:30", "2026-03-09 04:30"),  # summer has begun
+        ("20260101T080010|20260101T080020", "2026-01-01 08:00:10", "2026-01-01 08:00:20"),
+        ("20260101T080000|||DAILY|20260301T080000", "2026-03-01 08:00", "2026-03-02"),
+        ("20260115T080000||P30D|MONTHLY||2", "2026-03-15 08:00", "2026-04-14 08:00"),
+        ("20260115T080000||P31D|MONTHLY||2", "2026-03-01", "2026-04-01"),
+        ("20240615T080000||P365D|YEARLY||2", "2026-06-15 08:00", "2027-06-15 08:00"),
+        ("20240615T080000||P366D|YEARLY||2", "2026-01-01", "2027-01-01"),
+        ("20260107T080000||P1W|WEEKLY||2", "2026-01-19", "2026-01-26"),
+        ("|||MONTHLY|||-1SU", "2026-05-31", "2026-06-01"),
+        ("|||WEEKLY|||TH,FR,SA", "2026-06-04", "2026-06-07"),
+    ],
+)
+def test_it_holds_to_the_second(text, begins, ends):
+    zone = "America/Kentucky/Louisville"
+    holds, second = parse(f"{zone}|{text}"), timedelta(seconds=1)
+    first, last = (datetime.fromisoformat(t).replace(tzinfo=ZoneInfo(zone)) for t in (begins, ends))
+    moments = (first - second, first, last - second, last)
+    assert [holds(each.astimezone(UTC)) for each in moments] == [False, True, True, False]
 
 
 @pytest.mark.parametrize("month", [1, 7])

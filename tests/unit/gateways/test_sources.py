@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from proxy.gateways.gateway import Gateway, GatewayEntry
+from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet
 from proxy.gateways.sources import GatewaySources
 from proxy.routing.gateway_addresses import GatewayAddresses
 from proxy.routing.next_hop.dns_cache import FULL, NO_SUCH_HOST, SILENT
@@ -94,6 +94,16 @@ def test_a_name_is_asked_for_now_and_then_and_may_have_several_addresses(tmp_pat
         node.here.tell_time()
         node.addresses.look()
     assert asked == [(b"north.example.net", 5071, b"")] * 2
+
+
+def test_many_names_are_asked_for_a_hundred_at_a_time(tmp_path):
+    node, asked = Node(tmp_path), []
+    members = [Gateway(GatewayEntry(f"{n}", f"sip:g{n}.example.net"), 0) for n in range(130)]
+    node.worker.gateways.sets = {"many": GatewaySet(members, 0)}
+    node.worker.resolve = lambda host, *_: asked.append(host)
+    for so_far in (100, 130, 130):
+        node.addresses.look()
+        assert len(asked) == len({*asked}) == so_far
 
 
 def test_of_several_at_one_address_our_listener_counts_then_the_port():

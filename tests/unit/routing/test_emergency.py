@@ -21,6 +21,9 @@ MARK = "Resource-Priority: dsn.flash, esnet.1"
         ("sip:112@example.com", "", True),
         ("sip:+112@example.com;user=phone", "", True),
         ("tel:911", "", True),
+        ("SIPS:911;phone-context=+1@example.com", "", True),
+        ("sip:bob@example.com", "resource-priority: ESNET.1", True),
+        ("sip:0112@example.com", "", False),
         ("urn:service:sos", "", True),
         ("urn:service:sos.fire", "", True),
         ("sip:bob@example.com", MARK, True),
@@ -50,6 +53,8 @@ def test_what_gateways_are_told_of_a_service():
     names = EmergencyNames(EMERGENCY)
     assert names.dialled(parse_uri(b"urn:service:sos")) == b"112"
     assert names.dialled(parse_uri(b"sip:911@example.com")) == b"911"
+    users = (b"112", b"+911", b"911;phone-context=+1", b"0112", b"1120")
+    assert [names.is_number(user) for user in users] == [True, True, True, False, False]
     service = parse_uri(b"urn:service:sos")
     assert EmergencyNames([b"urn:service:sos"]).dialled(service) == service.user
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,7 @@ from tests.unit.gateways.test_logins import (
     made,
     requests,
     responses,
+    said,
 )
 from tests.unit.routing.bench import with_policy
 from workers.clusterer.places import FOR_EVER, OTHERS
@@ -74,8 +76,12 @@ def test_a_prack_names_the_invite_as_its_receiver_has_seen_it(kit: PolicyKit) ->
 
 
 def test_the_log_has_the_first_refusal_of_a_login_and_the_tenth(kit: PolicyKit) -> None:
+    kit.world.worker.gateways.uniform, nonces = random.Random(1).random, set()
     for _ in range(11):
-        kit.answer(kit.answer(call(kit), 407, headers=challenge())[-1], 407, headers=challenge())
+        again = kit.answer(call(kit), 407, headers=challenge())[-1]
+        nonces.add(said(again)[b"cnonce"])
+        kit.answer(again, 407, headers=challenge())
+    assert len(nonces) == 11
     assert [fields["times"] for *_, fields in kit.world.log.events] == [1, 10]
 
 

@@ -8,8 +8,10 @@ import pytest
 
 from proxy.registrar.binding import decode
 from proxy.registrar.expire import alone
-from proxy.routing.kept_requests import KeptRequests
+from proxy.routing.kept_requests import SCANNED, KeptRequests, Row, key_of
 from proxy.shm.location_table import LocationTable
+from proxy.sip.message import parse
+from tests.unit.routing.bench import relay_of, request
 from workers.testing.policy_kit import PolicyKit
 
 POLICY = '''"""A time limit for phones, another way for those who are busy."""
@@ -110,3 +112,21 @@ def test_other_nodes_can_tell_which_state_of_a_row_is_the_last(kit):
     kit.answer(invite, 200)
     seen.append(decode(worker.kept.table.snapshot(key)[0])[0].version)
     assert 0 < seen[0] < seen[1]
+
+
+def test_many_are_all_found_and_all_swept(kit, tmp_path):
+    worker, relay = kit.world.worker, relay_of(kit.world, request())
+    kept = KeptRequests(worker, LocationTable.create(str(tmp_path / "many"), 2_000), 77)
+    for number in range(SCANNED + 1):
+        assert kept.keep(b"%d" % number, relay, worker.wall + 1)
+    row = Row(worker.wall + 1, 1, 77, 0, relay.source.sockaddr, relay.message.data)
+    assert kept.rows() == [row] * (SCANNED + 1)
+    kept.sweep(alone(1, worker.wall + 2))
+    assert kept.rows() == []
+
+
+def test_each_request_and_phone_has_a_row_of_its_own():
+    data = request().data
+    others = [data.replace(*one) for one in ((b"bKa", b"bKb"), (b"c1", b"c2"), (b"=a", b"=b"))]
+    keys = [key_of(parse(each), phone) for each in (data, *others) for phone in (b"", b"token")]
+    assert len({*keys}) == 8

@@ -120,11 +120,12 @@ def test_what_the_core_owns_is_not_changed_as_a_header(kit: Make, name: str) -> 
         assert one(kit(f"request.{verb}").receive(INVITE), "500")
 
 
-def test_added_headers_are_bounded(kit: Make) -> None:
-    many = f"for n in range({bounds.CHANGED_LINES + 1}):\n    request.add_header(b'X', b'y')\n"
-    assert one(kit(many).receive(INVITE), "500")
-    large = f"request.add_header(b'X', b'y' * {bounds.CHANGED_BYTES})\n"
-    assert one(kit(large).receive(INVITE), "500")
+@pytest.mark.parametrize(("more", "sent"), [(0, "INVITE"), (1, "500")])
+def test_added_headers_are_bounded(kit: Make, more: int, sent: str) -> None:
+    half = bounds.CHANGED_BYTES // 2 - len("X: \r\n")
+    for sizes in ([1] * (bounds.CHANGED_LINES + more), [half, half + more]):
+        office = kit(f"for size in {sizes}:\n    request.add_header('X', '\\t' * size)\n{TO_BOB}")
+        assert one(office.receive(INVITE), sent)
 
 
 @pytest.mark.parametrize(
@@ -416,6 +417,7 @@ def test_a_policy_that_never_comes_to_an_end_is_ended(kit: Make, work: str) -> N
     assert "192.0.2.1:5060 500 Server Internal Error" in lines(sent)
     assert office.count("sipherd:policy_errors") == 1
     assert sum(each.line.startswith("INVITE") for each in sent) < 10 * bounds.POLICY_TURNS
+    assert len(office.web.asked + office.database.asked) in (0, bounds.POLICY_TURNS)
 
 
 # -- bodies ---------------------------------------------------------------------------------------
@@ -507,7 +509,8 @@ def test_replies_are_changed_on_their_way_up(kit: Make) -> None:
             reply.add_header(b"X-Via", request.uri.host)
             reply.add_header("X-Said", f"{reply.reason.decode()} to {reply.method}")
             reply.remove_header(b"Server")
-            reply.replace_header(b"Contact", b"<sip:bob@192.0.2.99>")
+            reply.replace_header(b"Contact", b"<sip:Bob@192.0.2.99>")
+            reply.add_header("X-From", reply.target.uri)
             """
         ),
     )
@@ -517,8 +520,11 @@ def test_replies_are_changed_on_their_way_up(kit: Make) -> None:
     for status in (180, 200, 200):
         up = one(office.answer(invite, status, headers={"Server": "x"}), str(status))
         assert (up.header("X-Via"), up.header("Server")) == ("example.com", None)
-        assert up.header("X-Said") == "Answer to INVITE"
-        assert up.header("Contact") == "<sip:bob@192.0.2.99>"
+        assert (up.header("X-Said"), up.header("X-From")) == (
+            "Answer to INVITE",
+            "sip:bob@192.0.2.2",
+        )
+        assert up.header("Contact") == "<sip:Bob@192.0.2.99>"
 
 
 @pytest.mark.parametrize("kind", ["", ", 'application/sdp'"])
@@ -792,13 +798,23 @@ def test_a_target_is_named_by_text(kit: Make) -> None:
     assert str(one(office.receive(INVITE), "INVITE")) == "192.0.2.7:5060 INVITE sip:1@example.net"
 
 
+def test_a_policy_has_every_status_and_every_level(kit: Make) -> None:
+    levels = ("debug", "info", "warning", "error")
+    logs = "".join(f"request.log('Said', '{level}', method='own')\n" for level in levels)
+    office = kit(logs + "for status in (100, 199, 699):\n    request.reply(status)\n")
+    sent = [(each.message.status, bool(each.message.to_tag)) for each in office.receive(INVITE)]
+    assert sent == [(100, False), (199, True), (699, True)]
+    said = {"call_id": b"one", "method": "own"}
+    assert office.world.log.events == [(level, "Said", said) for level in levels]
+
+
 @pytest.mark.parametrize("text", ["'{}'", "b'{}'"])
 def test_answers_are_text_or_bytes(kit: Make, text: str) -> None:
-    words = [text.format(each) for each in ("Too many", "X: y\\r\\n", "why")]
+    words = [text.format(each) for each in ("Too many", "X: Y\\r\\n", " Why\\n")]
     answer = one(kit("request.reply(486, {}, {}, {})\n".format(*words)).receive(INVITE), "486")
     assert answer.line == "486 Too many"
-    assert answer.header("X") == "y"
-    assert answer.message.body == b"why"
+    assert answer.header("X") == "Y"
+    assert answer.message.body == b" Why\n"
 
 
 # -- who asks, and from where ---------------------------------------------------------------------

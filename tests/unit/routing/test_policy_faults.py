@@ -13,7 +13,7 @@ import pytest
 from proxy.limits.bounds import POLICY_FAULTS
 from proxy.registrar.lookup import target_for
 from proxy.routing.policy.request import Request
-from proxy.routing.policy_faults import PolicyFaults
+from proxy.routing.policy_faults import PolicyFaults, is_told
 from proxy.shm.cluster_page import ClusterPage
 from tests.scenarios.world import World, address
 from tests.unit.routing.bench import with_policy
@@ -208,3 +208,7 @@ def test_more_causes_than_anybody_can_read_are_counted_as_one() -> None:
     assert [faults.note(kind())[0] for kind in kinds] == [1] * POLICY_FAULTS + [*range(1, 10)]
     assert len(faults.times) == POLICY_FAULTS + 1
     assert faults.note(kinds[0]())[0] == 2, "which has a place of its own"
+
+
+def test_the_log_has_each_power_of_ten() -> None:
+    assert [times for times in range(1, 2_001) if is_told(times)] == [1, 10, 100, 1_000]

@@ -96,6 +96,13 @@ def test_another_server_says_so_itself():
     assert told(kit)[:4] == (404, "server 192.0.2.20:5060", "No mailbox", "callee")
 
 
+def test_of_what_strangers_say_a_record_has_the_beginning(tmp_path):
+    kit = written(tmp_path, "request.create_dialog()\nrequest.relay()")
+    kit.answer(kit.request("INVITE", f"sip:{'1' * 201}@192.0.2.2:7")[-1], 404, "N" * 201)
+    assert records(kit)[-1]["number"] == "1" * 200
+    assert told(kit)[:3] == (404, "server 192.0.2.2:7", "N" * 200)
+
+
 def test_phones_and_those_who_are_none(tmp_path):
     kit = written(
         tmp_path,

@@ -70,6 +70,15 @@ def test_a_phone_is_called_from_the_listener_that_it_knows_while_there_is_one(tm
     assert ways == [0, 1, 1]
 
 
+def test_addresses_that_are_known_by_their_text_have_a_bound(tmp_path):
+    relay = relay_of(world(tmp_path), request())
+    known = relay.worker.literals
+    known.update(dict.fromkeys(range(65_535)))
+    for user, size in ((b"a", 65_536), (b"b", 1)):
+        assert relay.find(target_for(b"sip:%b@192.0.2.2" % user), None).port == 5060
+        assert len(known) == size
+
+
 def test_max_forwards_is_put_in_where_absent(tmp_path):
     relay = relay_of(world(tmp_path), request(max_forwards=""))
     assert parse(relay.build(TARGET, b"z9hG4bKx", 0, 0)).max_forwards == 70

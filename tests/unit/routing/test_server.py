@@ -9,7 +9,10 @@ import pytest
 
 from proxy.routing.questions.http_lookup import HttpAnswer
 from proxy.routing.questions.pending import Pending
-from proxy.routing.server import Server
+from proxy.routing.server import Server, every
+from proxy.routing.timed_work import TimedWork
+from proxy.shm.named_words import NamedWords
+from proxy.shm.timed_runs import TimedRuns
 from workers.testing.policy_kit import PolicyKit
 
 
@@ -86,6 +89,32 @@ def test_two_do_not_wait_for_one_answer(kit):
     shared.finish(7)
     assert (first, second) == ([7], [])
     assert "what nobody will ever finish" in kit.log[-1]
+
+
+def test_nobody_waits_for_what_was_never_asked(kit):
+    async def work(server: Server) -> object:
+        return await Pending()
+
+    assert run(kit, work) == []
+    assert "what nobody will ever finish" in kit.log[-1]
+
+
+def test_work_that_is_for_another_node_holds_up_no_other(kit):
+    @every(1, tag="vip")
+    async def theirs(server: Server) -> None:
+        server.count("theirs")
+
+    @every(2.5)
+    async def ours(server: Server) -> None:
+        server.count("ours", 2)
+
+    runs = TimedRuns(NamedWords.create(None, 4), 1)
+    works = TimedWork(kit.world.worker, runs, lambda row: True, lambda tag: False)
+    works.use([theirs, ours])
+    for passed, counted in ((2.4, 2), (0.2, 2), (0, 4)):
+        works.look()
+        assert kit.world.worker.toolbox.figures == {"ours": counted}
+        kit.advance(passed)
 
 
 def test_its_mistakes_are_in_the_log(kit):

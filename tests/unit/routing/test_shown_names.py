@@ -18,6 +18,14 @@ def test_only_who_has_the_secret_reads_them():
     assert names_in(Signer(b"another one of sixteen"), b"call", token) == []
 
 
+def test_what_is_kept_of_them_has_a_bound():
+    signer = Signer(b"sixteen bytes or more")
+    signer.opened.update(dict.fromkeys(range(16_383)))
+    for call_id, size in ((b"one", 16_384), (b"another", 1)):
+        names_token(signer, call_id, NAMES)
+        assert len(signer.opened) == size
+
+
 def test_what_is_not_ours_says_nothing():
     token = names_token(SIGNER, b"call", NAMES)
     assert names_in(SIGNER, b"another", token) == []

@@ -201,6 +201,17 @@ def test_a_push_names_who_calls_as_the_phone_will_hear_it(tmp_path):
     relay = relay_of(World(tmp_path), request())
     relay.rename(FROM, b'"Sales" <sip:100@example.com>;tag=a')
     assert caller_shown(relay) == {"caller": "sip:100@example.com", "name": "Sales"}
+    relay.rename(FROM, b'"%b" <sip:%b@example.com>;tag=a' % ("ä".encode() * 300, b"1" * 300))
+    assert caller_shown(relay) == {"caller": "sip:" + "1" * 252, "name": "ä" * 256}
+
+
+@pytest.mark.parametrize(("after", "within"), [(0.5, 0.2), (5.5, 0.2), (8.5, 1.0)])
+def test_a_phone_that_comes_soon_is_found_sooner(phones, after, within):
+    phones.sleep()
+    phones.kit.request("INVITE", "sip:bob@example.com")
+    phones.kit.advance(after)
+    phones.register()
+    assert phones.goes_to_phone(phones.kit.advance(within)).message.method == "INVITE"
 
 
 def test_two_phones_that_sleep_are_waited_for_each(phones):

@@ -145,4 +145,8 @@ def test_a_nonce_that_is_always_old_comes_to_an_end():
 def test_each_use_of_a_nonce_has_a_number():
     login = mufasa()
     assert login.learn(asking(HEAD + "MD5"))
-    assert [said(login)[0][b"nc"] for _ in range(2)] == [b"00000001", b"00000002"]
+    assert [said(login)[0][b"nc"] for _ in range(10)][::9] == [b"00000001", b"0000000a"]
+    assert login.learn(
+        asking('Digest realm="http-auth@example.org", nonce=2, qop=auth', status=407)
+    )
+    assert [each[b"nc"] for each in said(login)] == [b"0000000b", b"00000001"]

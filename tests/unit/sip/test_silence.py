@@ -10,7 +10,7 @@ HERE = address_of(b"192.0.2.1", 5060)
 OFFER = (
     b"v=0\r\no=- 7 7 IN IP4 198.51.100.7\r\ns=-\r\nc=IN IP4 198.51.100.7\r\nt=0 0\r\n"
     b"m=audio 4000 RTP/SAVP 111 8\r\na=rtpmap:111 opus/48000/2\r\na=crypto:1 first\r\n"
-    b"a=crypto:2 second\r\na=ssrc:1 cname:x\r\n%b"
+    b"a=crypto:2 second\r\na=ssrc:1 cname:x\r\na=fmtp:111 stereo=1\r\n%b"
     b"m=video 4002 RTP/AVP 96\r\na=rtpmap:96 VP8/90000\r\na=inactive\r\n"  # a camera that is off
 )
 
@@ -32,6 +32,7 @@ def test_sound_is_taken_and_all_else_refused(direction, is_heard, answered):
     assert (audio.address, audio.direction, video.port) == ("192.0.2.1", answered, 0)
     assert text.count(b"a=crypto:1 first\r\n") == text.count(b"a=crypto:") == 1
     assert b"ssrc" not in text
+    assert b"\r\na=fmtp:111 stereo=1\r\n" in text
 
 
 def test_an_offer_has_what_every_telephone_knows():
