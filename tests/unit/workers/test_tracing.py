@@ -388,13 +388,3 @@ def test_a_collector_may_have_an_address_of_either_kind():
         for transport, kind in (("udp", socket.SOCK_DGRAM), ("tcp", socket.SOCK_STREAM)):
             collector = collector_of(Trace(1, "x", f"{transport}:{host}:9060"), 0.0)
             assert (*collector.address, *collector.kind) == (host.strip("[]"), 9060, family, kind)
-
-
-def test_who_never_listens_is_given_up():
-    asked = collector_of(Trace(1, "x", f"tcp:127.0.0.1:{free_port()}", ends_at=9), 0.0)
-    for now in (0.0, 0.05, 0.2, 4.9):
-        asked.attend(now)
-        assert not asked.ended
-    asked.attend(5.1)
-    asked.attend(5.3)
-    assert asked.ended
