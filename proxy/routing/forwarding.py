@@ -11,6 +11,7 @@ from proxy.registrar.domains import Domains
 from proxy.registrar.lookup import Target
 from proxy.routing.auth.authentication import User
 from proxy.routing.fork import Fork
+from proxy.routing.media.anchored_fork import AnchoredFork
 from proxy.routing.server_request import Outcome
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.headers import parse_contacts
@@ -49,7 +50,7 @@ async def go_to(request: Request, place: bytes, called: Uri, why: bytes) -> Outc
     Where that comes to nothing, the request is again what it was.
     """
     relay, before, forwarder = request.relaying, request.outcome, request.forwarder
-    uri, changes = relay.request_uri, relay.changes
+    uri, changes, message = relay.request_uri, relay.changes, before_engines(request)
     changes = None if changes is None else changes.without(())  # as they are now
     home = request.worker.registrar.rules.domains.home_of(called.host) or called.host
     auth = request.worker.authentication
@@ -72,8 +73,19 @@ async def go_to(request: Request, place: bytes, called: Uri, why: bytes) -> Outc
     if outcome.status >= 300:
         name_forwarder(request, b"")
         request.redirect(uri)
-        relay.changes = changes
+        relay.changes, relay.message = changes, message
+        # Names that were changed stay among the originals: answers from there still bear them.
+        for header, value in [*relay.originals.items()]:
+            relay.rename(header, relay.amended().given(header) or value)
     return outcome
+
+
+def before_engines(request: Request) -> Message:
+    """The request with the body that the policy has given it, and not what an engine made of it."""
+    context, message = request.context, request.relaying.message
+    if isinstance(context, AnchoredFork) and message in context.offers.values():
+        return context.came
+    return message
 
 
 def name_forwarder(request: Request, user: bytes) -> None:

@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 
 from proxy.dialog.decoded import DialogRecord, decode
+from tests.unit.routing.media.call import Call
+from tests.unit.routing.media.fake_engine import Stage, sdp
 from workers.testing.policy_kit import PolicyKit
 
 POLICY = """
@@ -221,3 +223,56 @@ def test_a_phone_has_no_part_in_what_its_caller_may_do(tmp_path):
         "'status': 480, 'payer': User(b'bob@example.com')}",
         "'status': 480, 'payer': None}",
     ]
+
+
+RENAMING = """
+async def on_request(request):
+    request.record_route()
+    if request.in_dialog:
+        request.relay()
+    elif request.transferred_by:
+        request.change_from(user="4930")
+        request.replace_body("for the carrier", "text/plain")
+        await request.relay() if request.uri.user == b"busy" else request.reply(403)
+    else:
+        request.change_to("Bob")
+        await request.follow(await request.relay(request.lookup()))
+        request.relay(request.lookup("sip:voicemail@example.com"))
+"""
+
+
+@pytest.mark.parametrize("profiles", [None, []])
+@pytest.mark.parametrize("place", ["busy", "forbidden"])
+def test_names_and_body_for_a_place_that_comes_to_nothing_are_forgotten(tmp_path, place, profiles):
+    (tmp_path / "routing.py").write_text(RENAMING)
+    kit = PolicyKit(tmp_path / "routing.py", profiles=profiles)
+    for user, at in PHONES.items():
+        kit.register(f"sip:{user}@example.com", f"sip:{user}@{at}")
+    invite = kit.request("INVITE", "sip:bob@example.com")[-1]
+    last = send_on(kit, invite, f"<sip:{place}@{CARRIER}>")[-1]
+    if place == "busy":
+        last = kit.answer(last, 486)[-1]
+    assert (last.to.hostport.decode(), last.message.body) == (PHONES["voicemail"], b"")
+    (bye,) = kit.follow_up(kit.answer(last, 200)[-1], "BYE")
+    assert last.header("From") == bye.header("From") == invite.header("From")
+    assert last.message.to_addr.display == bye.message.to_addr.display == b"Bob"
+
+
+def test_an_engine_then_sees_the_callers_own_offer_again(tmp_path):
+    async def policy(request) -> None:
+        if request.method == "REGISTER":
+            request.save()
+        elif request.transferred_by:
+            request.replace_body(sdp(6000))
+            await request.relay()
+        else:
+            request.anchor_media()
+            await request.follow(await request.relay(request.lookup()))
+            request.relay(request.lookup("sip:voicemail@example.com"))
+
+    call = Call(Stage(tmp_path, policy))
+    carol = call.stage.phone("carol", 3)
+    call.stage.phone("voicemail", 20)
+    call.begin()
+    assert call.reply(call.bob, 302, "INVITE", contact=carol.contact) == 16_000
+    assert call.reply(carol, 486, "INVITE") == 14_000
