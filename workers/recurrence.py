@@ -55,6 +55,7 @@ _PERIODS: Final = {
     ),
 }
 _STEPS: Final = {DAILY: timedelta(days=1), WEEKLY: timedelta(days=7)}
+_WEEKS: Final = {"month": 5, "year": 53}  # how often it has a day of the week, at most
 _FIRST: Final = datetime(1970, 1, 1)
 _DAY: Final = re.compile(r"([+-]?\d+)?([A-Z]{2})")
 _START: Final = re.compile(r"\d{8}(T\d{6}Z?)?", re.IGNORECASE)
@@ -184,7 +185,7 @@ def recurrence(text: str) -> Holds:
     if is_whole or (given is None and period == DAILY):
         begin, length = start + begins, timedelta(days=7) if period == WEEKLY else None
     step = _STEPS.get(_frequency(parts[3]))
-    last = _last_begin(_rule(begin, parts[3:]), begin, step and step * int(parts[5] or 1))
+    last = _last_begin(_rule(begin, parts[3:]), begin, step and step * _interval(parts[5]))
 
     def holds(now: datetime) -> bool:
         began = last(int(now.timestamp()) // 60)
@@ -229,12 +230,14 @@ def _frequency(name: str) -> Any:
 
 def _rule(start: datetime, parts: list[str]) -> rrule:
     frequency, until, interval, byday, bymonthday, byyearday, byweekno, bymonth = parts[:8]
+    chosen = _frequency(frequency)
+    within = "year" if chosen == YEARLY and not bymonth else "month"
     return rrule(
-        _frequency(frequency),
+        chosen,
         dtstart=start,
         until=_moment(until, start.tzinfo),
-        interval=int(interval or 1),
-        byweekday=[_weekday(each) for each in byday.split(",")] if byday else None,
+        interval=_interval(interval),
+        byweekday=[_weekday(each, within) for each in byday.split(",")] if byday else None,
         bymonthday=_numbers(bymonthday),
         byyearday=_numbers(byyearday),
         byweekno=_numbers(byweekno),
@@ -243,14 +246,21 @@ def _rule(start: datetime, parts: list[str]) -> rrule:
     )
 
 
+def _interval(text: str) -> int:
+    """Below 1 there is none, as for OpenSIPS; rrule would never come to the next time."""
+    return max(int(text or 1), 1)
+
+
 def _numbers(text: str) -> list[int] | None:
     return [int(each) for each in text.split(",")] if text else None
 
 
-def _weekday(text: str) -> weekday:
+def _weekday(text: str, within: str) -> weekday:
     found = _DAY.fullmatch(text.strip().upper())
     if found is None or found[2] not in DAYS:
         raise ValueError(f"{text!r} is no day of the week: MO, TU, ... or 1MO, -1FR")
+    if abs(int(found[1] or 0)) > _WEEKS[within]:
+        raise ValueError(f"no {within} has a {found[0]}")
     return weekday(DAYS[found[2]], int(found[1]) if found[1] else None)
 
 

@@ -37,6 +37,8 @@ def changes(text: str) -> str:
         ("20260105T080000|20260105T180000||WEEKLY|20260603T070000||MO,WE", "01.08 01.18"),  # until
         ("20260105T080000|20260105T180000||WEEKLY||2|MO", "08.08 08.18"),  # every other week
         ("20260101T080000||PT6H|daily||5", "05.08 05.14 10.08 10.14"),
+        ("20260105T080000||6H|WEEKLY||0", "01.08 01.14 08.08 08.14"),  # OpenSIPS has it for none
+        ("20260101T080000||6H|WEEKLY||-1", "04.08 04.14 11.08 11.14"),
         ("20260601T000000|20260602T000000", "01.00 02.00"),  # once
         ("20260605T120000", "05.12"),
         ("20260605", "05.00"),
@@ -103,6 +105,9 @@ def test_a_recurrence_holds_at_its_times(text, expected):
         ("20240615T080000||P366D|YEARLY||2", "2026-01-01", "2027-01-01"),
         ("20260107T080000||P1W|WEEKLY||2", "2026-01-19", "2026-01-26"),
         ("|||MONTHLY|||-1SU", "2026-05-31", "2026-06-01"),
+        ("|||MONTHLY|||5SU", "2026-05-31", "2026-06-01"),
+        ("|||YEARLY|||53TH", "2026-12-31", "2027-01-01"),
+        ("20260105T080000||6H|MONTHLY||0", "2026-06-05 08:00", "2026-06-05 14:00"),
         ("|||WEEKLY|||TH,FR,SA", "2026-06-04", "2026-06-07"),
     ],
 )
@@ -138,6 +143,9 @@ def test_the_clock_of_this_machine_holds_in_summer_and_winter(month, monkeypatch
         ("20260101T000000||x", "is no duration"),
         ("20260101T000000|||HOURLY", "is no frequency"),
         ("20260101T000000|||WEEKLY|||FUNDAY", "no day of the week"),
+        ("20260101T000000|||MONTHLY|||1MO,6MO", "no month has a 6MO"),
+        ("20260101T000000|||YEARLY|||-9MO||||12", "no month has a -9MO"),
+        ("20260101T000000|||YEARLY|||54MO", "no year has a 54MO"),
         ("(20260101T000000", "left open"),
         ("20260101T000000)", "left over"),
         ("20260101T000000&", "ends too early"),
