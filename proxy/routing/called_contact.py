@@ -8,6 +8,7 @@ elsewhere, and a browser has no address at all: Replaces names a call that knows
 from __future__ import annotations
 
 from proxy.constants import SIP_PORT
+from proxy.dialog.joint import is_joint
 from proxy.dialog.layout import CONTACT, FROM_URI, LEG_CONTACT, LEG_REACHED, REACHED, TO_URI
 from proxy.dialog.nat import is_inside
 from proxy.dialog.record import find_leg, key_of, leg_string, string
@@ -55,8 +56,17 @@ def target_within(relay: Relay) -> Target:
             target.received = string(dialog.payload, REACHED)
     if not target.received and relay.tokens:
         target.received = relay.other_side(target.uri)
-    follow_phone(relay.worker, relay.message, target)
+    if target.received and not is_reachable(relay.worker, target):
+        target.received = reached_now(relay.worker, user_asked(relay), target.uri, target.received)
     return target
+
+
+def user_asked(relay: Relay) -> bytes:
+    """Whom a request within a call is for: after a transfer its To names who has left."""
+    dialog = relay.dialog
+    if dialog is None or not is_joint(dialog.payload):
+        return relay.message.to_addr.uri
+    return string(dialog.payload, TO_URI if dialog.from_caller else FROM_URI)
 
 
 def phone_behind(relay: Relay, target: Target) -> Target:

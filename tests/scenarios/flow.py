@@ -10,6 +10,7 @@ comments.
 
 world [key=value …]   the proxy of this scenario, when it is not the usual one; comes first:
     listeners=A,B     its addresses (default 192.0.2.100:5060), A=C known as C; each leads to a /24
+    streams=tcp:A     where it takes connections
     policy=NAME       a policy of policies.py (default: conf/routing.py)
     names=H:A+B,…     what the DNS says; dns=waits: only on the command `dns`
     capacity=N        transactions of the worker; RULE=N: a rule of the registrar
@@ -18,6 +19,7 @@ world [key=value …]   the proxy of this scenario, when it is not the usual one
 phone NAME ADDRESS [user=] [to=ADDRESS]  a telephone; its AoR is sip:USER@example.com, and it
                                          speaks to the proxy's listener `to`
 registered NAME ADDRESS [user= to= q=]   a telephone that has registered
+connect NAME                             it speaks by a new connection; its last one has ended
 register NAME [expires= contact= …]      options of Telephone.request go through; contact=none
 request NAME METHOD URI [key=value …]    outside a dialog; headers="A: b|C: d" adds lines
 dialog NAME METHOD [key=value …]         inside the telephone's dialog
@@ -56,6 +58,7 @@ from dataclasses import fields
 from functools import partial
 from pathlib import Path
 
+from proxy.constants import STREAM_LISTENERS, TCP
 from proxy.dialog.decoded import DialogRecord, Leg, decode
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.due import may_be_removed
@@ -66,9 +69,10 @@ from proxy.dialog.sweep import Sweep
 from proxy.dialog.tracker import Tracker
 from proxy.routing.client.own_requests import OwnRequests
 from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.flows import Flows, FlowTable
 from proxy.shm.named_values import pairs
 from proxy.shm.words import get_u32
-from proxy.sip.address import Address
+from proxy.sip.address import Address, address_by
 from proxy.sip.header_ids import RECORD_ROUTE, VIA
 from proxy.sip.message import Message
 from tests.scenarios import policies
@@ -115,6 +119,7 @@ class Flow:
         self.page: ClusterPage | None = None
         self.phones: dict[str, Telephone] = {}
         self.listener_of: dict[str, int] = {}
+        self.connections: FlowTable | None = None
         self.shown: list[bytes] = []
         self.branches: dict[bytes, int] = {}
         self.text = ""
@@ -124,6 +129,7 @@ class Flow:
             "world": self.make_world,
             "phone": self.phone,
             "registered": self.registered,
+            "connect": self.connect,
             "register": self.register,
             "request": self.request,
             "dialog": self.dialog,
@@ -243,6 +249,7 @@ class Flow:
 
     def make_world(self, **options: str) -> list[str]:
         listeners = tuple(options.pop("listeners", LISTENERS).split(","))
+        streams = tuple(options.pop("streams", "").split())
         named = options.pop("policy", "")
         policy = policies.with_registrar(getattr(policies, named)) if named else None
         names: dict[bytes, tuple[Address, ...]] = {}
@@ -259,6 +266,7 @@ class Flow:
         self._world = World(
             self.folder,
             listeners=listeners,
+            streams=streams,
             policy=policy,
             capacity=capacity,
             names=names,
@@ -287,6 +295,19 @@ class Flow:
         output = self.register(name, contact=contact, headers=headers)
         assert output
         assert output[0].startswith(f"{name} <- 200 "), output
+        return []
+
+    def connect(self, name: str) -> list[str]:
+        phone, place = self.phones[name], [*self.phones].index(name) + 1
+        if self.connections is None:
+            self.connections = FlowTable.create(0, 7)
+            self.connections.begin()
+        if phone.at.flow:
+            self.connections.close(place)
+        at = address(phone.address)
+        flow = self.connections.open(place, STREAM_LISTENERS, TCP, False, 0, at.sockaddr)
+        phone.at, self.listener_of[name] = address_by(at, TCP, flow), STREAM_LISTENERS
+        self.world.worker.flows = Flows([self.connections])
         return []
 
     def wait(self, seconds: str) -> list[str]:

@@ -21,7 +21,7 @@ from proxy.dialog.numbering import take_number
 from proxy.dialog.session_timers import note_refresh, timers_of
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.tracker import Tracker
-from proxy.dialog.within import HEADER_LINES, Content, request_within, way_to
+from proxy.dialog.within import HEADER_LINES, Content, Way, request_within, way_to
 from proxy.errors import BadMessage
 from proxy.limits.counters import DIALOG_BYES, DIALOG_PINGS
 from proxy.routing.client.client_request import UNREACHABLE, ClientRequest
@@ -280,11 +280,8 @@ class OwnRequests:
                 heard()
             return
         name = b"%b %b %d %b %d" % (record.key, leg.tag, to_caller, method.encode(), number)
-        side = record.caller if to_caller else leg
-        aor = record.from_uri if to_caller else record.to_uri
-        side.reached = reached_now(self.worker, aor, side.contact, side.reached)
         try:
-            way = way_to(side)
+            way = way_now(self.worker, record, leg, to_caller)
         except BadMessage:
             report(0)
             return
@@ -389,6 +386,14 @@ class RequestWithin(ClientRequest):
         if hear is not None and hear(as_meant(self.worker.signer, response)):
             self.acknowledgement = b""
         super().response_received(client, response, now)
+
+
+def way_now(worker: WorkerContext, record: DialogRecord, leg: Leg, to_caller: bool) -> Way:
+    """How a request gets to one side, by the connection that it has now; BadMessage: not at all."""
+    side = record.caller if to_caller else leg
+    aor = record.from_uri if to_caller else record.to_uri
+    side.reached = reached_now(worker, aor, side.contact, side.reached)
+    return way_to(side)
 
 
 def invites_of(worker: WorkerContext, key: bytes) -> list[ServerRequest]:

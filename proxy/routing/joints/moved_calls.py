@@ -14,9 +14,9 @@ from proxy.dialog.numbering import take_number
 from proxy.dialog.record import find_leg, leg_string
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import Tracker
-from proxy.dialog.within import Content, request_within, way_to
+from proxy.dialog.within import Content, request_within
 from proxy.errors import BadMessage
-from proxy.routing.client.own_requests import OwnRequests
+from proxy.routing.client.own_requests import OwnRequests, way_now
 from proxy.routing.hiding.between import from_us
 from proxy.routing.joints.home import Home
 from proxy.routing.joints.messages import Acknowledgement
@@ -122,7 +122,7 @@ class MovedCalls:
             self.own_side.hear(record, leg, "ACK", number, body)
             return None
         try:
-            way = way_to(record.caller if to_caller else leg)
+            way = way_now(self.worker, record, leg, to_caller)
         except BadMessage:
             return None
 
