@@ -29,7 +29,7 @@ from workers.convert.code import (
 )
 from workers.convert.grammar import Assign, Binary, Call, Variable, text_of
 from workers.convert.layout import Fork, Line, Node, Nodes
-from workers.convert.scope import KAMAILIO, Scope
+from workers.convert.scope import KAMAILIO, MISSED, Scope
 from workers.convert.unset import may_be_unset
 from workers.convert.variables import IN_DIALOG, OF_URI, OWN, Named, may_miss, name_in, parts
 from workers.convert.words import CALLS, COMFORT
@@ -240,7 +240,8 @@ def forget_hop(scope: Scope) -> None:
     scope.keep("next_hop").kinds.add(BYTES)  # a later pass may find a caller that has set it
     if "next_hop" in scope.path.where and scope.is_read("next_hop"):
         scope.write("next_hop", literal(""))
-    scope.path.turn(lambda fact: [fact._replace(where=fact.uri)])
+    own = MISSED if {MISSED, "targets"} & (scope.path.where | scope.path.uris) else ""
+    scope.path.turn(lambda fact: [fact._replace(where=fact.uri or own)])
 
 
 def set_hop(scope: Scope, code: Code) -> None:

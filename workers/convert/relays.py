@@ -39,6 +39,7 @@ from workers.convert.scope import (
     FROM_LIST,
     KAMAILIO,
     KNOWS_ROUTE,
+    MISSED,
     REPLY,
     REQUEST,
     REWRITES_URI,
@@ -57,26 +58,27 @@ def lookup(scope: Scope, call: Call) -> Code:
     if not uri and "targets" in scope.path.uris:
         uri = uri_now(scope)
     hops = scope.path.where & {"next_hop", "gateways"}
-    is_changed = "targets" in scope.path.uris and "targets" in scope.path.where
+    is_changed = "targets" in scope.path.uris
     scope.path.change(where="targets", uri="targets")
     scope.rc = Code("-1", INT) if uri else UNFOUND
     found = Code(f"request.lookup({uri})", "list")
     if is_changed:  # where nobody is registered, it goes where `$ru =` has said
         scope.line(f"phones = {found.text}")
         scope.write("targets", Code(f"phones or {scope.read('targets').text}", "list"))
-        return Code("phones", "list")
-    code = scope.given("targets", found)
+    code = Code("phones", "list") if is_changed else scope.given("targets", found)
     if hops and scope.conditional:
         raise Entangled
     if hops:  # a phone that is found replaces them
         scope.effect(code)
-        code = scope.read("targets")
+        code = code if is_changed else scope.read("targets")
+        assigned = set(scope.function.assigned)
         for each in sorted(hops):
             if scope.is_read(each):
                 outer, scope.nodes = scope.nodes, []
                 scope.write(each, literal("") if each == "next_hop" else NOTHING)
                 made, scope.nodes = scope.nodes, outer
                 scope.nodes.append(Fork(code, made, []))
+        scope.function.assigned = assigned  # where none is found, they are what they were
     return code
 
 
@@ -159,10 +161,6 @@ def _relay(scope: Scope, where: list[str]) -> None:
         targets = scope.read("targets").text if is_set else "None"
         text = f"request.relay(way_of(request, {targets}, {taken(scope, 'next_hop')}))"
     _awaited(scope, text, "outcome")
-
-
-# Where lookup() has found nobody, and the script goes on: to the Request-URI.
-MISSED: Final = "missed"
 
 
 def _remark_on_same_place(scope: Scope) -> None:

@@ -462,6 +462,8 @@ def _alternative(text: str) -> Code:
 HEADERS: Final = "reply_headers"  # what append_to_reply() has said
 # Where a request goes: functions hand these on to those that they call.
 DESTINATIONS: Final = ("targets", "next_hop", "gateways", "on_failure")
+# Where lookup() has found nobody, and the script goes on: to the Request-URI.
+MISSED: Final = "missed"
 _SETS: Final = re.compile(rf'\b({"|".join(DESTINATIONS)})(?:"\])? :?= (?!request\.values\.pop)')
 CHOICES: Final = frozenset(
     words(

@@ -37,6 +37,7 @@ from workers.convert.grammar import (
     Unary,
     Variable,
     While,
+    parts_of,
     text_of,
 )
 from workers.convert.idioms import (
@@ -72,7 +73,7 @@ from workers.convert.layout import (
     without_idle_end,
 )
 from workers.convert.path import Path, beginning
-from workers.convert.relays import MISSED, RESOURCE, has_tried_all
+from workers.convert.relays import RESOURCE, has_tried_all
 from workers.convert.report import CARRIED, DECIDE, IDLE, Entry
 from workers.convert.scope import (
     ANSWERED,
@@ -80,6 +81,7 @@ from workers.convert.scope import (
     DESTINATIONS,
     FAILURE,
     HEADERS,
+    MISSED,
     REPLY,
     REQUEST,
     Function,
@@ -449,14 +451,17 @@ class Translator(Scope):
         found = has_found(test, holds)
         if found and "targets" in self.path.where:
             self.path = self.path.going(["targets"])
-        if found is not False or not self.path:
+        asks = any(isinstance(each, Call) and each.name == "lookup" for each in parts_of(test))
+        if found or not asks or not self.path:
             return
         olds = {
             (fact.where or MISSED, fact.uri) for facts in before.facts.values() for fact in facts
         }
+        perhaps = self.path.copy() if found is None else Path({})  # `lookup() && x` has failed
         self.path.turn(
             lambda fact: [fact._replace(where=where, uri=uri) for where, uri in sorted(olds)]
         )
+        self.path = self.path.joined(perhaps)
 
     def _split_before_waiting(self, statement: If) -> If | None:
         """`if (a && f(x))` as two conditions, where f has to be asked on a line of its own."""
