@@ -123,7 +123,8 @@ class JoinedStreams:
         def pass_on(seen: Message) -> None:
             pass_engine(worker, last, as_in(last, seen), finish, first, receiver)
 
-        pass_engine(worker, first, as_in(first, message), pass_on, None)
+        behind = None if is_carried(last) else receiver  # the last engine speaks to him
+        pass_engine(worker, first, as_in(first, message), pass_on, None, behind)
         return True
 
     def refused(self, dialog: Dialog, request: Message) -> None:

@@ -64,6 +64,9 @@ def test_a_browser_that_is_transferred_hears_of_the_new_party_as_browsers_do(tmp
     told = [(each[b"command"], each[b"ICE"]) for each in stage.engine.commands]
     both = [(b"answer", b"remove"), (b"offer", b"force")]
     assert told == (both if has_engine else [(b"offer", b"force")])
+    call.reply(browser, 200, "INVITE", sdp(7000)), stage.wait(0)
+    call.ask(carol, "INVITE", sdp(6002))
+    assert stage.engine.commands[-1][b"ICE"] == b"force", "and so it does from then on"
 
 
 @pytest.mark.parametrize("named", ["bob", "carol"])
@@ -125,3 +128,10 @@ def test_a_joined_side_that_has_offered_before_may_ask_for_an_offer(tmp_path):
     assert call.ask(carol, "ACK", sdp(6004)) == 26_004
     told = [each.split()[0] for each in stage.engine.said()]
     assert told == ["offer", "offer", "answer", "answer"]
+
+
+def test_a_browser_gets_its_answer_as_browsers_do_from_the_next_worker(tmp_path):
+    call = Call(stage := Stage(tmp_path, streams=("ws:192.0.2.100:8080",)))
+    call.alice = stage.phone("dave", "192.0.2.4:4000;transport=ws;flow=4")
+    call.begin(), stage.restart(), call.reply(call.bob, 200, "INVITE", sdp(5000))
+    assert stage.engine.commands[-1][b"ICE"] == b"force"
