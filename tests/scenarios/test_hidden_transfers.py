@@ -153,7 +153,9 @@ def test_a_media_server_does_not_see_who_waits(tmp_path: Path, kind: str) -> Non
     expect(flow, ('dialog bob REFER headers="Refer-To: <sip:carol@example.com>"', "moh <- INVITE"))
     invite = flow.phones["moh"].last("INVITE")
     assert b"198.51.100.7" not in invite.data
-    assert invite.from_tag.startswith(b"B2B.") == (kind == "stands")
+    assert [name.startswith(b"B2B.") for name in (invite.from_tag, invite.call_id)] == [
+        kind == "stands"
+    ] * 2
 
 
 @pytest.mark.parametrize("death", [[], ["forget"]])

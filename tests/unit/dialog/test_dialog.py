@@ -43,7 +43,7 @@ from proxy.dialog.states import (
     flatten,
 )
 from proxy.dialog.steps import description_kept
-from proxy.dialog.store import DialogStore
+from proxy.dialog.store import OWED, DialogStore
 from proxy.dialog.sweep import Sweep
 from proxy.dialog.tracker import Tracker
 from proxy.dialog.validation import Validity, validate
@@ -337,8 +337,11 @@ def test_what_a_busy_lock_keeps_from_being_written_is_written_later(hands):
         store.pay(0.3)
         assert len(store.owed) == 0
 
-    blocked(lambda: dialog.answered(response(200), b"s:2", b"192.0.2.2:5060"))
-    assert DialogState(dialog.state) == DialogState.CONFIRMED_NA
+    where = b"s:2", b"192.0.2.2:5060", b"sip:there", b"192.0.2.7:1", at.LEG_ELSEWHERE
+    blocked(lambda: dialog.answered(response(202), *where))
+    (leg,) = dialog.record().callees
+    assert (leg.socket, leg.destination, leg.contact, leg.reached, leg.flags) == where
+    assert (dialog.state, dialog.record().end_code) == (DialogState.CONFIRMED_NA, 202)
     found = hands.one.find(within(b"ACK", 1))
     store.pay_at = 0.0
     blocked(found.acknowledged)
@@ -349,6 +352,7 @@ def test_what_a_busy_lock_keeps_from_being_written_is_written_later(hands):
     found.asked_ms = WALL_MS + 5
     store.pay_at = 0.0
     blocked(lambda: found.hung_up(2, 200))
+    assert found.record().callees[0].caller_cseq == 2
     assert (found.record().ended_ms, hands.members.size(b"all\0", 0)) == (WALL_MS + 5, 0)
     other = hands.create(2)
     stripe = table.hash_of(other.key) & table.stripe_mask
@@ -381,6 +385,32 @@ def test_what_is_owed_stops_at_the_first_change_that_has_to_wait_again(hands):
     for now, names in ((0.0, "ab"), (0.25, "abcb")):
         store.pay(now)
         assert "".join(tried) == names
+
+
+def test_the_oldest_of_too_many_changes_are_given_up(hands):
+    store = hands.one.store
+    for number in range(OWED + 1):
+        store.owe(partial(int, number)), store.await_record(partial(int, number))
+    assert [(len(each), each[0]()) for each in (store.owed, store.awaiting)] == [(OWED, 1)] * 2
+
+
+def test_each_sweep_goes_on_where_the_last_one_has_stopped(tmp_path, monkeypatch):
+    """Else who stays would hide all behind him."""
+    for name in ("MEMBERS", "GROUPS", "GRAVES"):
+        monkeypatch.setattr(f"proxy.dialog.sweep.{name}_AT_A_TIME", 4)
+    hands = Hands(tmp_path, replicated=True)
+    sweep, store = Sweep(hands.one), hands.one.store
+    for number in range(40):
+        call = hands.create(number)
+        assert call.join(b"caller", b"%d" % number, 0)
+        if number % 2:  # its worker dies before it has left
+            assert call.change(lambda record: not setattr(record, "state", DialogState.DELETED))
+            assert store.clear(call.key)
+    hands.members.accept(b"caller\0elsewhere", 2, 1, 4, WALL_MS // 1_000 + 1, WALL_MS // 1_000)
+    store.set_time(WALL_MS + 6_000)
+    removed = [(sweep.sweep_profiles(), sweep.sweep_graves(1 << 62)) for _ in range(200)]
+    assert [*map(sum, zip(*removed, strict=True))] == [20, 20]
+    assert not hands.members.has(b"caller\0elsewhere"), "what another node has said has run out"
 
 
 def test_who_sweeps_takes_breath_between_a_few_calls(hands):

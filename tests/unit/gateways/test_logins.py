@@ -10,6 +10,7 @@ from proxy.dialog.decoded import decode
 from proxy.dialog.layout import BYES_OPEN
 from proxy.dialog.profiles import GATEWAY
 from proxy.dialog.states import EndReason
+from proxy.dialog.within import Content
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.gateways.sources import GatewaySources
 from proxy.routing.client.own_requests import END_HEADERS, OwnRequests
@@ -395,6 +396,21 @@ def test_a_bye_of_our_own_is_sent_again_with_the_login(kit: PolicyKit) -> None:
     )
     assert not kit.answer(again, 407, headers=challenge("n2"))
     assert kit.log == ["gateway refuses our login {'gateway': 'north', 'status': 407}"]
+
+
+def test_an_invite_of_our_own_is_heard_behind_a_login_that_covers_its_body(kit: PolicyKit) -> None:
+    answered(kit)
+    kit.world.worker.gateways.uniform = lambda: 0.5  # the same client nonce each time
+    covers = {"Proxy-Authenticate": 'Digest realm="r", nonce="n", qop="auth-int"'}
+    own, found, told, heard = kit.world.joints.own, set(), [], []
+    for number, body in enumerate((b"v=0", b"v=0", b"v=1"), 20):
+        record = decode(*kit.world.dialog_table.scan(0, 1000)[0][0])
+        what = "INVITE", number, told.append, Content(body=body)
+        own.send(record, record.callees[0], False, *what, hear=heard.append)
+        (again,) = requests(kit.answer(kit.world.collect()[0], 407, headers=covers))
+        found.add(said(again)[b"response"])
+        assert requests(kit.answer(again, 200), "ACK")
+    assert (len(found), told, [each.status for each in heard]) == (2, [200] * 3, [200] * 3)
 
 
 def test_a_gateway_without_a_login_gets_a_bye_of_our_own_once(kit: PolicyKit) -> None:

@@ -86,6 +86,8 @@ def test_a_refresh_of_ours_leaves_the_session_as_it_is(tmp_path, allow, method):
     assert (sent.method, sent.body) == (method, b"v=0" if method == "INVITE" else b"")
     said = [sent.headers(header) for header in (SESSION_EXPIRES, SUPPORTED)]
     assert said == [[b"600;refresher=uac"], [b"timer"]]
+    flow.run([f"reply bob 481 {method}"])
+    assert f"({'ReINVITE ' * (not allow)}Ping Timeout" in flow.run(["calls"])[0]
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,7 @@
 """What hidden calls carry: texts that only we read, and Call-IDs that stay with their worker."""
 
+from functools import partial
+
 import pytest
 
 from proxy.dialog.hidden import TO_CALLER, Hidden
@@ -106,3 +108,14 @@ def test_a_call_is_named_in_any_case():
     shown = call_shown(SIGNER, Hidden(b"tb", b"", b"<sip:h;lr;did=1>"), True, name)
     assert shown.startswith(b"call;To-Tag=own;FROM-tag=B2B.")
     assert call_meant(SIGNER, shown) == name
+
+
+def test_what_has_been_shown_is_not_kept_for_ever():
+    signer, hidden = Signer(b"a secret of some length"), Hidden(b"b", ours=b"<sip:h;lr;did=1>")
+    for show in (
+        partial(tag_shown, signer, hidden, TO_CALLER),
+        partial(call_id_shown, signer, b"th", b"x"),
+    ):
+        signer.shown.update(dict.fromkeys(range(20_000)))
+        show(b"tag")
+        assert len(signer.shown) < 20_000

@@ -7,8 +7,11 @@ import pytest
 from proxy.routing.dialogs.watching import is_colleague
 from proxy.shm.named_values import listed
 from proxy.sip.uri import parse_uri
+from proxy.subscriptions import notifier
+from tests.scenarios.flow import Flow
 from tests.scenarios.world import World, address
 from tests.unit.subscriptions.office import DeskPhone, Office
+from tests.unit.subscriptions.test_lamps import answer, ring
 
 
 @pytest.fixture
@@ -60,7 +63,8 @@ def test_a_lamp_is_told_by_the_listener_that_its_phone_knows(tmp_path):
     office = Office(tmp_path, "101", "102", listeners=listeners)
     phone = office.phones["101"]
     subscribe = phone.request("SUBSCRIBE", "sip:102@example.com", headers="Event: dialog")
-    office.world.deliver(subscribe, phone.at, 1)
+    (taken,) = office.world.deliver(subscribe, phone.at, 1)
+    assert taken.header("Contact") == "<sip:102@192.0.2.100:5070>"
     office.turn(1)
     assert [each.via.port for each in phone.notified] == [5070]
     assert office.world.count("sipherd:notifies") == 1
@@ -104,3 +108,46 @@ def test_whose_lamps_somebody_sees(tmp_path, apart):
         for host in (b"one.example", b"two.example", b"elsewhere.example")
     ]
     assert found == [True, not apart, False]
+
+
+def test_a_lamp_is_told_by_the_connection_that_its_phone_has_now(tmp_path):
+    office = Office(tmp_path, "101", "102", streams=("tcp:192.0.2.100:5060",))
+    flow, phone = Flow(tmp_path), office.phones["101"]
+    flow._world, flow.phones = office.world, office.phones
+    flow.run(["connect 101", 'request 101 SUBSCRIBE sip:102@example.com headers="Event: dialog"'])
+    flow.run(["connect 101", "register 101"])
+    office.turn(1)
+    assert phone.lamps == {"102": "terminated"}
+    (watcher,) = office.world.worker.dialogs.subscriptions.of(b"102@example.com")
+    assert watcher.socket == b"192.0.2.100:5060;transport=tcp"
+
+
+def test_a_busy_lock_refuses_a_lamp_for_a_while(office):
+    table = office.world.watchers
+    hash32 = table.hash_of(b"102@example.com")
+    table.acquire(hash32 & table.stripe_mask)
+    refusal = office.subscribe("101", "102")
+    table.arena.unlock(table.stripe_at(hash32))
+    assert (refusal.status, refusal.named(b"Retry-After")) == (503, [b"60"])
+
+
+def test_a_turn_of_the_notifier_is_short(office, monkeypatch):
+    """So it beats, and hears of changes, however many are to be told."""
+    monkeypatch.setattr(notifier, "AT_ONCE", 1)
+    monkeypatch.setattr(notifier, "ASKED", 1)
+    watcher = office.phones["101"]
+    for user in ("102", "103"):
+        office.subscribe("101", user), ring(office, "101", user, 0), answer(office, "101", user)
+    for user in ("102", "103"):
+        office.subscribe("101", user)
+    office.world.wait(2), office.notifier.question()
+    told = len(watcher.notified)
+    for number in (1, 2):
+        office.turn()
+        asked = [
+            each
+            for user in ("102", "103")
+            for each in office.phones[user].received
+            if each.method == "OPTIONS"
+        ]
+        assert (len(watcher.notified) - told, len(asked)) == (number, number)

@@ -8,11 +8,13 @@ from proxy.dialog.profiles import GATEWAY
 from proxy.routing.joints.parking import who_parked
 from proxy.sip.description import parse_description
 from tests.scenarios.policies import parks, parks_with_music, with_registrar
+from tests.scenarios.world import World
 from tests.unit.routing.joints.test_crossing import Consulted
 from tests.unit.routing.joints.test_lamps import SDP, Phone
 from tests.unit.routing.joints.test_offering import CARRIER, described
 from tests.unit.routing.joints.test_resuming import Telling
 from tests.unit.subscriptions.office import DeskPhone, Office
+from workers.settings.storage import DialogSettings
 
 POLICY = with_registrar(parks)
 OPUS = "a=rtpmap:%d opus/48000/2\r\n"
@@ -246,3 +248,15 @@ BOB = b"sip:bob@example.com"
 def test_whom_he_comes_back_to(record, who):
     """Who had called the place before has left him there, after a consultation."""
     assert who_parked(record) == who
+
+
+def test_who_waits_is_told_the_address_that_he_has_called(tmp_path):
+    world = World(
+        tmp_path,
+        POLICY,
+        listeners=("192.0.2.100:5060", "198.51.100.1:5060"),
+        dialogs=DialogSettings(enabled=True),
+    )
+    phone = DeskPhone("49301234567", "198.51.100.7:5060")
+    invite = phone.request("INVITE", "sip:701@example.com", headers=SDP, body=CARRIER)
+    assert b"c=IN IP4 198.51.100.1\r\n" in world.deliver(invite, phone.at, 1)[-1].message.body

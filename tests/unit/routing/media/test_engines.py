@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from proxy.limits.bounds import MEDIA_QUESTIONS
 from proxy.routing.media.bencode import encoded
 from proxy.routing.media.engines import FAILED, PAID_AT_ONCE, read_answer
 from proxy.routing.media.quality import quality_of
@@ -42,6 +43,7 @@ def test_an_engine_that_is_back_hears_of_so_many_calls_at_once(call):
     engines.owed.extend((call.engine.name, b"%d" % n) for n in range(PAID_AT_ONCE + 1))
     engines.tick()
     assert call.engine.said() == ["delete"] * PAID_AT_ONCE
+    assert engines.owed.maxlen == MEDIA_QUESTIONS, "an engine may never come back"
 
 
 def test_an_engine_that_was_taken_out_finishes_its_calls(call):
