@@ -8,7 +8,7 @@ import pytest
 
 from proxy.errors import SipherdError
 from tests.unit.convert.test_conversion import ROUTE, body, made_of
-from workers.convert import command
+from workers.convert import command, rehearsal
 from workers.convert.policy import HELPERS, IMPORTS
 from workers.convert.reading import MOST_BYTES
 from workers.convert.scope import TAKEN
@@ -86,6 +86,68 @@ def test_a_file_that_includes_itself(tmp_path):
     (decision,) = [each for each in made.told if each.entry.verdict == "to decide"]
     assert decision.entry.text == "x.cfg includes itself, or too much"
     assert body(made).strip() == "request.relay()"
+
+
+def test_the_report_names_the_file_and_the_lines_of_each_verdict(tmp_path):
+    (tmp_path / "a").mkdir()
+    (tmp_path / "a/more.cfg").write_text("include(`part.m4')dnl\nstrip(3);\ndnl\nstrip(4);\n")
+    (tmp_path / "a/part.m4").write_text("strip(1);\nstrip(2);\n")
+    text = """\
+modparam("tls_mgm", "require_cert", "0")
+route {
+    $var(r) = www_authorize("", "subscriber");
+    if (!proxy_authorize("", "subscriber"))
+        xlog("wrong");
+    if ($rU == "1") {
+        www_challenge("", "auth");
+    }
+    include_file "a/more.cfg"
+    t_relay();
+}
+"""
+    report = made_of(tmp_path, text, "x.cfg").files["convert.txt"]
+    assert (
+        report[report.index("Carried over") :]
+        == """\
+Carried over:
+
+  x.cfg:2  routing.py, route[]
+  x.cfg:3  authorize() answers who is refused
+  x.cfg:4  nobody gets further than this
+  x.cfg:5-6  routing.py, route[]
+  x.cfg:7  nobody gets further than this
+  x.cfg:8  routing.py, route[]
+  part.m4:1-2  routing.py, route[]
+  a/more.cfg:2-4  routing.py, route[]
+  x.cfg:10-11  routing.py, route[]
+
+Nothing to do:
+
+  x.cfg:1  it is off
+  x.cfg:9  read a/more.cfg
+
+15 lines: 13 carried over, 2 nothing to do, 0 to decide. Besides, 0 are blank or comments.
+"""
+    )
+
+
+def test_a_long_text_is_broken_at_blanks_or_where_the_line_is_full(tmp_path):
+    for said in ("several words " * 20 + "end", "x" * 174, "x" * 200):
+        lines = body(made_of(tmp_path, ROUTE.format(f'xlog("{said}");\nexit;'))).split("\n")
+        pieces = [line.strip().strip('"') for line in lines[1 : lines.index("    )")]]
+        assert "".join(pieces) == said
+        assert all(pieces)
+        assert max(map(len, lines)) <= 100
+        assert " " not in said or all(each.endswith(" ") for each in pieces[:-1])
+
+
+def test_the_tests_of_a_policy_have_gateways_like_those_of_its_tables(tmp_path):
+    lines = 'if ($rU == "100") ds_select_domain(2, 4); else ds_select_domain(1, 4);\nt_relay();'
+    made = made_of(tmp_path, ROUTE.format(lines))
+    text = rehearsal.tests_of(tmp_path, made.domain, made.files["routing.py"])
+    assert "keep_uri" not in text
+    assert '"192.0.2.50:5060 INVITE sip:bob@192.0.2.50"' in text
+    assert '"192.0.2.51:5060 INVITE sip:100@192.0.2.51"' in text
 
 
 def test_a_certificate_that_is_here_is_used(tmp_path):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -10,10 +11,10 @@ import pytest
 
 from proxy.errors import SipherdError
 from proxy.routing.policy.request import Request
-from proxy.sip.header_ids import PROXY_AUTHORIZATION
+from proxy.sip.header_ids import AUTHORIZATION, PROXY_AUTHORIZATION
 from tests.scenarios import policies
 from tests.scenarios.world import World, address
-from workers.convert.comparison import _example, _plan, _tell, compare
+from workers.convert.comparison import _example, _old, _plan, _tell, compare
 from workers.convert.conversion import convert
 from workers.convert.preprocessor import Preprocessor
 from workers.convert.scenes import PORT, Datagram, Phones, scenes
@@ -75,6 +76,7 @@ def test_phones_play_what_was_read(tmp_path, request):
         ("^(0|00)49", "049"),
         ("^0.+", "01"),
         ("^[^0]\\d*", ""),
+        ("^0\\d{3}$", "0111"),
         ("^9?1$", "91"),
         ("^a b$", ""),
         ("^(1(2|3))4", "124"),
@@ -98,9 +100,9 @@ def test_what_a_script_asks_for_is_played(tmp_path):
         """
 listen=udp:10.1.0.1:5070
 alias=a.example.com
-# 10.1.0.9:5080 and 224.0.0.1, 0.0.0.0, 10.1.0.300, 1.2.3.4.5, 10.0.0.0/8, 10.1.0.8:70000
+# 10.1.0.9:5080 and 224.0.0.1, 0.0.0.0, 10.1.0.300, 1.2.3.4.5, 10.0.0.0/8, 10.1.0.8:65536, 240.0.0.1
 request_route {
-    if ($rU == "100" || $rU =~ "^00" || $rU =~ "^00" || $rU =~ "^(a b)") exit;
+    if ($rU == "100" || $rU =~ "^00" || $rU =~ "^00" || $rU =~ "^(a b)" || $rU == "*9") exit;
     if (is_method("SUBSCRIBE|INFO|INVITE|INFO")) exit;
     $du = "sip:10.1.0.7";
     t_relay();
@@ -118,9 +120,48 @@ request_route {
             ("192.0.2.51", 5060),
         ],
         "domain": "a.example.com",
-        "numbers": ["100", "00"],
+        "numbers": ["100", "00", "*9"],
         "methods": ["INFO", "SUBSCRIBE"],
     }
+
+
+def test_a_plan_has_an_end(tmp_path):
+    lines = (f'if ($rU == "{n}") $du = "sip:10.1.0.{n}";' for n in range(1, 120))
+    plan = plan_of(tmp_path, f"listen=udp:[::1]:5070\nroute {{ {' '.join(lines)} t_relay(); }}\n")
+    assert (plan["host"], plan["port"]) == ("[::1]", 5070)
+    assert (len(plan["places"]), len(plan["numbers"])) == (100, 20)
+
+
+@pytest.mark.skipif(not shutil.which("kamailio"), reason="kamailio is not installed")
+def test_the_old_server_gets_no_database_listener_or_engine_of_the_script(tmp_path):
+    script = tmp_path / "script.cfg"
+    head = """\
+#!define DB "mysql://a:b@127.0.0.9/c"
+#!substdef "!GONE!moon!g"
+listen=tcp:127.0.0.9:5080
+loadmodule "db_mysql.so"
+loadmodule "tls.so"
+loadmodule "GONE.so"
+modparam("moon", "phase", 1)
+# modparam("usrloc", "db_url", "postgres://a:b@127.0.0.9/c")
+# modparam("rtpengine", "rtpengine_sock", "udp:127.0.0.9:2223")
+# t_relay("udp:127.0.0.9:5060")
+"""
+    script.write_text(head + "request_route { exit; }\n")
+    plan = {"host": "127.0.0.1", "port": 5070, "domain": "example.com"}
+    command = _old(tmp_path, Preprocessor(script, {}), plan, "kamailio")
+    assert command[1:3] == ["-f", f"{tmp_path}/kamailio.cfg"]
+    assert [*filter(None, Path(command[2]).read_text().split("\n"))] == [
+        f'#!define DB "text://{tmp_path}/tables"',
+        *("listen=udp:127.0.0.1:5070", "children=1", "log_stderror=yes", 'loadmodule "db_text.so"'),
+        f'# modparam("usrloc", "db_url", "text://{tmp_path}/tables")',
+        '# modparam("rtpengine", "rtpengine_sock", "udp:127.0.0.1:9")',
+        *('# t_relay("udp:127.0.0.9:5060")', "request_route { exit; }"),
+    ]
+    script.write_text(head + "request_route { moon_is_full(); }\n")
+    (tmp_path / "again").mkdir()
+    with pytest.raises(SipherdError, match=r"take script\.cfg:11: .*; it has no module moon here$"):
+        _old(tmp_path / "again", Preprocessor(script, {}), plan, "kamailio")
 
 
 def test_differences_are_told(capsys):
@@ -168,6 +209,20 @@ def test_only_old_servers_are_compared_with(tmp_path):
 def test_why_a_server_has_not_started(tmp_path, log, said):
     (tmp_path / "log").write_text(log)
     assert _last_words(tmp_path / "log") == said
+
+
+def test_a_phone_answers_a_registrar_and_acknowledges_any_refusal(tmp_path):
+    async def policy(request: Request) -> None:
+        if request.message.has(AUTHORIZATION):
+            request.reply(300)
+        else:
+            request.reply(401, headers=b'WWW-Authenticate: Digest realm="a", nonce="b"\r\n')
+
+    server = Server(World(tmp_path, policy=policy))
+    phones = Phones(server, "example.com")
+    phones.play("a call", phones.request("INVITE", "sip:bob@example.com"))
+    assert phones.told == [("a call", ["alice < 300 Multiple Choices"])]
+    assert [each.split()[1] for each in server.written] == ["INVITE", "ACK", "INVITE", "ACK"]
 
 
 def test_keep_alives_are_no_messages(tmp_path):
