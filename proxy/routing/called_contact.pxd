@@ -5,7 +5,7 @@ from proxy.dialog.nat cimport is_inside
 from proxy.dialog.record cimport find_leg, key_of, leg_string, string
 from proxy.dialog.validation cimport remote_target, same_place
 from proxy.registrar.lookup cimport Target, lookup, target_for
-from proxy.routing.next_hop.flows cimport follow_phone
+from proxy.routing.next_hop.flows cimport follow_phone, is_reachable, reached_now
 from proxy.routing.relay cimport Relay
 from proxy.routing.worker_context cimport WorkerContext
 from proxy.sip.message cimport Message
