@@ -208,7 +208,7 @@ class Repetition(Timed):
             del self.repeated[self.name]
             return
         layer.send(self.datagram, self.server.address, self.server.listener)
-        pause = min(self.waited, layer.t2)
+        pause = min(self.waited + layer.t1, layer.t2)  # twice the last one
         self.waited += pause
         layer.timers.start(now, pause, self, 0)
 
