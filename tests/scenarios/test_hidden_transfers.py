@@ -180,3 +180,28 @@ def test_what_one_joined_side_asks_refreshes_both_sessions(
     flow.run([f'dialog {asker} UPDATE headers="{asks.replace("600", "2000")}"'])
     assert flow.run(["wait 577", "sweep"])[1:] == []
     assert f"{other} <- BYE" in " ".join(flow.run(["wait 1", "sweep"]))
+
+
+@pytest.mark.parametrize("death", [[], ["forget"]])
+@pytest.mark.parametrize(
+    ("called", "asker", "other"), [("carol", "carrier", "carol"), ("bob", "carol", "carrier")]
+)
+def test_a_session_is_refreshed_from_a_call_that_has_none(
+    tmp_path: Path, called: str, asker: str, other: str, death: list[str]
+) -> None:
+    """Who asks hears nothing of it: nobody would refresh a session of his."""
+    flow = Flow(tmp_path)
+    asks = "Supported: timer|Session-Expires: 600;refresher=uac"
+    plain = 'body=o headers="Content-Type: application/sdp"'
+    timed = plain[:-1] + '|Require: timer|Session-Expires: 600;refresher=uas"'
+    said = {asker: plain, other: timed}
+    flow.run([f"world policy=stands_before_{called} dialogs=100", *SET_UP[:3]])
+    flow.run([f'invite carrier bob call_id=x headers="{asks}"', *SET_UP[4:]])
+    flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@example.com>"', "wait 0"])
+    flow.run([f"reply carol 200 {said['carol']}", "wait 0"])
+    flow.run([f"reply carrier 200 {said['carrier']}", "wait 0", "reply bob 200 NOTIFY"])
+    flow.run(["reply bob 200 BYE", "wait 290", f'dialog {asker} INVITE headers="{asks}"', *death])
+    answer = flow.run(["show Session-Expires Require", f"reply {other} 200 {timed}"])
+    assert answer == [f"{asker} <- 200 Answer (INVITE)"]
+    assert flow.run([f"ack {asker}", "wait 567", "sweep"])[2:] == []
+    assert f"{other} <- BYE" in " ".join(flow.run(["wait 1", "sweep"]))

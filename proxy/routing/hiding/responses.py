@@ -17,7 +17,8 @@ from proxy.dialog.hidden import (
     noted,
     parameter_in,
 )
-from proxy.routing.hiding.between import names_meant, names_shown
+from proxy.dialog.joint import is_joint
+from proxy.routing.hiding.between import TAGS, names_meant, names_shown
 from proxy.routing.hiding.call_ids import call_id_shown
 from proxy.routing.hiding.outgoing import NEW
 from proxy.routing.hiding.shown import Changes, contacts_shown, lines_of, rewritten
@@ -88,7 +89,9 @@ def concealed(
                 keep(worker.signer, response, hidden, dialog)
         side = TO_CALLER if kind == TO_CALLEE else TO_CALLEE
         changes |= contacts_shown(worker.signer, hidden, side, message)
-        if hidden.has_timers and message.status >= 200 and message.cseq_method in REFRESHING:
+        # after a transfer it may be the call of who answers alone that has a session with us
+        has_timers = hidden.has_timers or (hidden.is_tracked and TAGS in found[0])
+        if has_timers and message.status >= 200 and message.cseq_method in REFRESHING:
             timed, lines = answer_timed(worker, dialog, message, found[3], kind != TO_CALLEE)
             changes |= timed
     return rewritten(message, changes, lines)
@@ -103,6 +106,9 @@ def dialog_of(worker: Any, response: Message, hidden: Hidden, is_new: bool) -> D
         found: Dialog | None = worker.dialogs.of_invite(response, below.branch, hidden.did())
     else:
         found = worker.dialogs.find(response, hidden.did())
+        if found is None:  # it may have been asked in a joined call, in which nothing is hidden
+            asking = worker.dialogs.find(response)
+            found = asking if asking is not None and is_joint(asking.payload) else None
     return found
 
 
