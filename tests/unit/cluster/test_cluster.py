@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from proxy.cluster.anti_entropy import AntiEntropy
+from proxy.cluster.cluster import Cluster
 from proxy.cluster.digests import SUMS_BYTES
 from proxy.cluster.frames import Frame, decode, decode_records, encode, encode_records
 from proxy.cluster.link import LinkState
@@ -381,6 +382,38 @@ def test_a_snapshot_ends_under_writes():
     assert pair.wall(1) - stable_ms < 100, "nothing is kept for longer where it never rests"
     pair.run(30)
     assert pair.stores[2].records == pair.stores[1].records
+
+
+def test_what_a_node_has_for_the_log(pair):
+    one = pair.clusters[1]
+
+    def told(ms: int = 0) -> list[str]:
+        pair.run(ms, 50)
+        return [f"{event}: {what}" for event, what in one.events()]
+
+    up = ["next hop: node 2 is reached over 2", "node up: node 2"]
+    assert told() == [*up, "synced: a seed, and no node was synced"]
+    del pair.clusters[2]
+    assert told(2_000) == ["next hop: node 2 is reached over nobody", "node down: node 2"]
+    two = pair.boot(2)
+    assert told(2_000) == up
+    for node, act, words in (
+        (two, Cluster.activate, "held by 2"),
+        (two, Cluster.step_down, "held by nobody"),
+        (one, Cluster.activate, "active here"),
+        (one, Cluster.step_down, "backup here"),
+    ):
+        epoch = act(node, "vip", pair.now, pair.wall(1))
+        assert told(500) == [f"sharing tag changed: vip is {words} since {epoch}"]
+    pair.stores[1].ring = 1
+    pair.put(1, b"a"), pair.put(1, b"b")
+    assert told(500) == ["changes lost: the change ring was overrun: comparing everything"]
+    pair.put(2, b"call", later=4_000_050)
+    assert told(2_000) == ["clock leads: node 2 sends versions 4000000 ms ahead of our clock"]
+    one.set_peers((), {})
+    for _ in range(999):
+        one.step(b"?", pair.now, WALL)
+    assert told() == ["node removed: node 2", *["bad frame: a frame of 1 bytes"] * 255]
 
 
 def test_a_single_node_is_synced():

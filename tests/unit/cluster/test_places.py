@@ -13,7 +13,7 @@ from proxy.cluster.frames import Frame, encode
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.place_messages import Allotted, Allotting, PlacesTold, ToldPlaces
 from proxy.cluster.settings import Pace
-from proxy.limits.bounds import GATEWAYS
+from proxy.limits.bounds import COUNTS_PER_FRAME, GATEWAYS
 from tests.simulation.trunk import LIMITS, SimulatedPlaces
 from tests.unit.cluster.trio import Trio, everything
 
@@ -272,6 +272,15 @@ def test_a_peer_cannot_fill_our_memory_with_gateways():
     many = [one._replace(name=b"%d" % number) for number in range(GATEWAYS + 1)]
     peer.hear(PlacesTold(1, 7, 1, len(many), (*many, one._replace(need=Need(6, 4, 0)))))
     assert (len(peer.told), peer.held(b"0"), peer.follows(1, 7)) == (GATEWAYS, 6, True)
+
+
+def test_more_gateways_than_fit_into_a_frame_are_all_divided():
+    cluster, limits = Nodes(), {b"%d" % number: 2 for number in range(COUNTS_PER_FRAME + 1)}
+    for places in cluster.places.values():
+        places.limits = limits
+    cluster.run(900, 100)
+    assert [each.shares for each in cluster.places.values()] == [dict.fromkeys(limits, 1)] * 2
+    assert not any(each.wire.tallies["bad_frames"] for each in cluster.clusters.values())
 
 
 def test_the_lowest_limit_holds():

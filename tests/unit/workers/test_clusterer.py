@@ -128,7 +128,14 @@ def clusterer(child: Any) -> Clusterer:
 
 @pytest.mark.parametrize(
     ("to", "reached", "told"),
-    [(0, (2, 3), [2, 3]), (0, (3,), [3]), (3, (2, 3), [3]), (2, (2, 3), [2]), (2, (3,), [])],
+    [
+        (0, (2, 3), [2, 3]),
+        (0, (3,), [3]),
+        (3, (2, 3), [3]),
+        (2, (2, 3), [2]),
+        (2, (3,), []),
+        (0x102, (2,), []),
+    ],
 )
 def test_rows_reach_whom_they_are_for_once(to, reached, told, clusterer):
     clusterer.reach(*reached)
@@ -680,6 +687,13 @@ def test_an_order_comes_back_with_what_the_clusterer_says(child, refusal, code):
     assert refused.value.code == code
 
 
+def test_only_workers_are_waited_for_at_the_end(child):
+    process: Any = SimpleNamespace(child=child)
+    assert ClustererProcess._has_workers(process)
+    child.tables.slots.release(3)
+    assert not ClustererProcess._has_workers(process)
+
+
 @pytest.mark.parametrize("stay", [False, True])
 def test_what_workers_change_to_their_end_is_told_before_the_good_bye(stay, monkeypatch):
     """Who leaves workers behind says so: they may still bring calls to gateways."""
@@ -690,7 +704,11 @@ def test_what_workers_change_to_their_end_is_told_before_the_good_bye(stay, monk
     cluster = SimpleNamespace(
         leave=lambda idle: did.append(f"leave, idle={idle}"),
         replication=SimpleNamespace(backlog=SimpleNamespace(head=5)),
-        links={2: SimpleNamespace(next_hop=2, sending=sending)},
+        links={
+            2: SimpleNamespace(next_hop=2, sending=sending),
+            3: SimpleNamespace(next_hop=0, sending=SimpleNamespace(started=True, acked=0)),
+            4: SimpleNamespace(next_hop=4, sending=SimpleNamespace(started=False, acked=0)),
+        },
     )
     workers = iter([True] if stay else [True, False, False])
     poller = SimpleNamespace(unregister=lambda fd: None, poll=lambda wait_ms: frozenset())

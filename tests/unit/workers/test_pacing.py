@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from itertools import islice
 from types import SimpleNamespace
 from typing import Any
 
@@ -79,6 +80,17 @@ def test_it_looks_often_at_what_cannot_wake_it(failing, of_database):
     bus, child = SimpleNamespace(is_failing=failing), SimpleNamespace(config=config)
     process: Any = SimpleNamespace(moved=5, reported=5, child=child, bus=bus, clusters={})
     assert ClustererProcess.is_calm.fget(process) == (not failing and not of_database)
+
+
+@pytest.mark.parametrize(("waiting", "taken"), [(0, 0), (20, 20), (999, 32)])
+def test_it_takes_frames_until_there_are_none_or_beats_are_due(waiting, taken, monkeypatch):
+    """Eight of them take 5 ms."""
+    frames, clock = iter([bytes(44)] * waiting), iter(range(1_005, 9_000, 5))
+    monkeypatch.setattr("workers.clusterer.process.monotonic_ms", lambda: next(clock))
+    bus = SimpleNamespace(receive=lambda limit, _: [*islice(frames, limit)], tallies=Counter())
+    process: Any = SimpleNamespace(bus=bus, clusters={})
+    came = ClustererProcess.take_frames(process, 1_000, ())
+    assert (came, bus.tallies["bad_frames"]) == (taken > 0, taken)
 
 
 def test_it_does_not_nap_while_another_node_waits_for_a_snapshot():

@@ -16,6 +16,7 @@ from proxy.constants import INTERNAL_LISTENER
 from proxy.limits import counters as ids
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import ProcessTable
+from proxy.sip.scanner import hash_call_id
 from workers.clusterer.strays import StrayMessenger
 from workers.strays import COPY, STRAY, Stray
 
@@ -24,19 +25,19 @@ SENDER = bytes(range(16))
 
 
 class Node:
-    """What the messenger of a node with one worker has to do with."""
+    """What the messenger of a node has to do with; the call is its second worker's."""
 
     def __init__(self, number: int, peer: int) -> None:
         self.inbox = Inbox.create(None, 4096)
         self.slots = ProcessTable.create(None, 1, ids.COUNT)
         self.eventfd = os.eventfd(0, os.EFD_NONBLOCK)
         places = SimpleNamespace(draining=list)
-        shards = SimpleNamespace(owner=lambda call: 0)
+        shards = SimpleNamespace(owner=lambda call: int(call == hash_call_id(b"x")))
         tables = SimpleNamespace(
-            slots=self.slots, places=places, shards=shards, inboxes=[self.inbox]
+            slots=self.slots, places=places, shards=shards, inboxes=[None, self.inbox]
         )
         child: Any = SimpleNamespace(
-            tables=tables, slot=0, listeners=["one"], inbox_eventfds=[self.eventfd]
+            tables=tables, slot=0, listeners=["one"], inbox_eventfds=[-1, self.eventfd]
         )
         settings = Settings(node=number, cluster=1, peers=(peer,))
         self.link = Link(peer, settings.pace, settings.window)
@@ -60,14 +61,14 @@ class Node:
 
 @pytest.fixture
 def nodes():  # type: ignore[no-untyped-def]
-    made = Node(1, 2), Node(2, 1)
+    made = Node(0x301, 0x402), Node(0x402, 0x301)
     yield made
     for node in made:
         node.close()
 
 
 def message(listener: int = 0) -> bytes:
-    return bytes((STRAY,)) + b"\2\0" + Stray(listener, SENDER, OPTIONS).encode()
+    return bytes((STRAY,)) + b"\2\4" + Stray(listener, SENDER, OPTIONS).encode()
 
 
 def test_it_comes_to_the_worker_as_from_the_phone(nodes):
@@ -89,7 +90,7 @@ def test_a_copy_comes_to_the_worker_of_another_node_alone(nodes):
     one.link.next_hop = 2
     one.messenger.send(bytes((COPY,)) + OPTIONS)
     two.hear(one)
-    told = bytes((COPY,)) + b"\1\0" + OPTIONS
+    told = bytes((COPY,)) + b"\1\3" + OPTIONS
     assert two.inbox.pop(9) == [(INTERNAL_LISTENER, b"", 0, told)]
     assert one.inbox.empty
 
@@ -100,5 +101,5 @@ def test_what_does_not_fit_is_dropped(nodes):
     assert one.inbox.empty
     for _ in range(99):
         one.messenger.send(message())
-    assert one.slots.total(ids.BY_NAME["sipherd:inbox_full"]) > 0
+    assert one.slots.total(ids.BY_NAME["sipherd:inbox_full"]) == 99 - len(one.inbox.pop(99)) > 0
     one.messenger.send(b"\6{}")

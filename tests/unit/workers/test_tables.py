@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import resource
 import time
+from hashlib import blake2b
 
 import pytest
 
@@ -207,6 +209,7 @@ def test_an_upgrade_goes_on_with_each_file_and_adds_what_is_missing(config, log,
 
 
 def test_connections_of_two_starts_have_other_numbers_and_outlive_an_upgrade(config):
+    assert StreamTables.open(config) is None
     kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     config = Config.model_validate({**kept, "listen": {"tcp": [f"127.0.0.1:{free_port()}"]}})
     numbers = set()
@@ -234,7 +237,7 @@ def test_calls_of_another_start_have_other_ids(config, log):
         tables.close(clean=True)
 
 
-def test_after_a_start_calls_are_in_their_profiles(config, log):
+def test_after_a_start_calls_are_in_their_profiles(config, log, lines):
     """But not in what is no profile here, or no longer has values."""
     dialog = {"enabled": True, "capacity": 100, "profiles": ["trunk"], "profiles_no_value": ["all"]}
     config = config.model_copy(update={"dialog": DialogSettings(**dialog)})
@@ -250,6 +253,7 @@ def test_after_a_start_calls_are_in_their_profiles(config, log):
     tables.close(clean=True)
     again = open_tables(config, log)
     assert sorted(again.profiles.counts(b"", 0)) == [(b"all\0", 2, 0), (b"trunk\0a", 2, 0)]
+    assert sum("profiles filled members=4" in line for line in lines) == 1
     again.close(clean=True)
 
 
@@ -282,6 +286,7 @@ def test_an_untrusted_file_is_put_aside(config, log, lines, tmp_path):
     assert tables.location.count == 0
     assert (tmp_path / "location.table.bad-1").exists()
     assert "table file refused" in lines[-1]
+    assert f'is not a sipherd shared file" kept_as={tmp_path}/location.table.bad-1' in lines[-1]
     tables.close(clean=True)
 
 
@@ -324,9 +329,20 @@ def test_a_folder_is_taken_once(tmp_path, monkeypatch):
     assert owner_of(tmp_path) == os.getpid()
     with pytest.raises(ShmError, match=f"in use by another sipherd \\(process {os.getpid()}\\)"):
         lock_folder(tmp_path)
+    os.ftruncate(held, 0)
+    assert owner_of(tmp_path) == 0, "it is about to write its number"
     monkeypatch.setattr(module, "LOCK_WAIT_S", 20.0)
     monkeypatch.setattr(module.time, "sleep", lambda _: os.close(held))  # its last process ends
     os.close(lock_folder(tmp_path))
+
+
+def test_a_file_system_without_locks_is_not_taken_for_another_server(tmp_path, monkeypatch):
+    def refuse(*_: int) -> None:
+        raise OSError(errno.ENOLCK, "No locks available")
+
+    monkeypatch.setattr(module.fcntl, "flock", refuse)
+    with pytest.raises(ShmError, match="cannot be locked: No locks available"):
+        lock_folder(tmp_path)
 
 
 def test_a_folder_is_made(tmp_path):
@@ -354,7 +370,8 @@ def test_the_secret(config, tmp_path):
         node = {"secret": "0123456789abcdef", "runtime_dir": folder}
         node = config.node.model_copy(update=node)
         found.add(node_secret(config.model_copy(update={"node": node})))
-    assert len(found) == 1, "nodes with one secret go on with each other's calls"
+    key = blake2b(b"0123456789abcdef", digest_size=32).digest()
+    assert found == {key}, "nodes with one secret go on with each other's calls, of any version"
     assert found.isdisjoint({made, node_secret(config)})
 
 
