@@ -136,11 +136,16 @@ class Upgrade:
     def _renew(self, slot: Slot) -> Steps[None]:
         """Have a child of this program in a slot; the one before makes room, if there is one."""
         grace_s = slot.spec.grace_s + slot.spec.last_work_s
+        now = self.trial.system.now()
         if slot.pid and not self._is_ours(slot):
             ring(slot)
-            slot.ends_by = self.trial.system.now() + grace_s
+            slot.ends_by = now + grace_s
+        elif not self._is_ours(slot):  # that one has failed, which says nothing about ours
+            slot.respawn_at = now
         within_s = grace_s + 2 * BOOT_DEADLINE_S
-        yield Until(lambda: self._is_done(slot) or slot.is_failing, within_s)
+        yield Until(
+            lambda: self._is_done(slot) or (self._is_ours(slot) and slot.is_failing), within_s
+        )
         if not self._is_done(slot):
             raise SipherdError(f"{slot.title} could not start")
 

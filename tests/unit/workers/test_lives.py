@@ -222,6 +222,12 @@ class Life(System):
         slot = next(each for each in self.slots if each.title == " ".join(title))
         self.machine.end(slot.pid, ExitCode.OK)
 
+    def let_relapse(self, *title: str) -> None:
+        """It crashes, as so often: the next one has to wait for long."""
+        slot = next(each for each in self.slots if each.title == " ".join(title))
+        slot.failures.extend([self.machine.clock] * 12)
+        self.machine.end(slot.pid, ExitCode.CRASHED)
+
     def let_hang(self, *title: str) -> None:
         self.hanging.add(" ".join(title))
 
