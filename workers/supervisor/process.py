@@ -444,7 +444,7 @@ class Supervisor:
         """Tell the service manager that we live, if every process has given a sign of life."""
         if now - self._fed_at < self.resources.manager.watchdog_s:
             return
-        if all(slot.heartbeat_at > self._fed_at or slot.respawn_at for slot in self.slots):
+        if all(slot.heartbeat_at > self._fed_at or not slot.pid for slot in self.slots):
             self._fed_at = now
             self.resources.manager.alive()
 

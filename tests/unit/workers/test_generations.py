@@ -55,6 +55,18 @@ def test_who_takes_long_to_end_keeps_no_datagram_waiting(system):
     assert system.longest_unread <= 0.5
 
 
+def test_an_old_worker_that_is_dead_does_not_keep_the_service_manager_waiting(system):
+    """Its place stays for as long as a call rings at another one."""
+    fed: list[float] = []
+    system.property.manager.watchdog_s = 2.0
+    system.property.manager.alive = lambda: fed.append(system.machine.clock)
+    system.calls = {1: 1}
+    kill = lambda: system.kill_somebody(lambda: system.generations.leaving[0])  # noqa: E731
+    script = [system.send(signal.SIGTTIN), *system.passes(2), kill, *system.passes(4), fed.clear]
+    assert system.run(*script, *system.passes(8), system.send(signal.SIGQUIT)) == 0
+    assert len(fed) >= 4
+
+
 def test_who_ends_when_it_is_to_take_over_is_replaced(system):
     system.mute = {1003, 1004, 1005}
     assert (
