@@ -121,7 +121,9 @@ class AddressTable:
 
     def _take(self, kind: int, body: bytes) -> None:
         if kind in (RTM_NEWLINK, RTM_DELLINK) and len(body) >= _OF_LINK.size:
-            _, _, _, interface, flags, _ = _OF_LINK.unpack_from(body)
+            family, _, _, interface, flags, _ = _OF_LINK.unpack_from(body)
+            if family == socket.AF_BRIDGE:  # of its place in a bridge, not of the interface
+                return
             if kind == RTM_DELLINK:
                 self._links.pop(interface, None)
                 self._addresses.pop(interface, None)

@@ -83,6 +83,13 @@ def test_an_address_counts_while_its_interface_is_up_and_has_a_carrier():
     assert not table.has(VIP)
 
 
+def test_an_interface_that_leaves_a_bridge_keeps_its_addresses():
+    table = completed(link(2), address(VIP))
+    port = struct.pack("=BBHiII", socket.AF_BRIDGE, 0, 1, 2, RUNNING, 0)
+    table.feed(message(module.RTM_DELLINK, port) + link(2))
+    assert table.has(VIP)
+
+
 def test_one_interface_is_enough():
     table = completed(link(2), link(3), address(VIP), address(VIP, 3))
     table.feed(address(VIP, 3, module.RTM_DELADDR))
