@@ -164,6 +164,24 @@ def test_a_gateway_is_blamed_for_an_hour_and_with_its_last_words(child, keeper):
     assert "Gateway north refused the last 3 calls: 503. Gateway south refused the last 3" in found
 
 
+def test_a_refused_login_does_not_hide_since_when_a_phone_is_gone(child, keeper):
+    keeper.keep(Event(EventKind.EXPIRED, 86_400_000 * 19_000, BOB))
+    keeper.keep(Event(EventKind.REFUSED, CALL.at_ms - 1, BOB, refuser=refusers.PASSWORD))
+    keeper.keep(CALL._replace(code=404, refuser=refusers.NO_PHONE))
+    assert "no phone is registered since 2022-01-0" in words(page(child, q="c1@x"))
+
+
+def test_a_past_has_its_bounds_and_the_last_of_it_is_told(child, keeper, monkeypatch):
+    for name in ("page.EVENTS", "commands.history.MOST"):
+        monkeypatch.setattr(f"workers.control.{name}", 2)
+    for number in range(3):
+        call = CALL._replace(at_ms=CALL.at_ms + number, call_id=b"%d" % number, **NORTH)
+        keeper.keep(call._replace(code=500 + number))
+    for about in ("north", ALICE.decode()):
+        assert re.findall(r"refused: (\d+)", words(page(child, q=about))) == ["502", "501"]
+    assert len(Commands(child).call("history", [ALICE.decode(), 9])["events"]) == 2
+
+
 def test_without_changes_there_are_no_buttons(child):
     assert "Switch off" in page(child, gateway="north")
     child.config = with_one(child.config, "control", "changes", False)

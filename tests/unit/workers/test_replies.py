@@ -11,9 +11,12 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import sqlite3
 import time
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from functools import partial
 from html import unescape
 from itertools import count, pairwise
 from pathlib import Path
@@ -57,7 +60,7 @@ from proxy.versions.hlc import HybridClock
 from tests.recorded import recorded, sections
 from workers.bans import bans_of
 from workers.child import Child
-from workers.control.commands import Commands
+from workers.control.commands import Commands, script_tables
 from workers.control.commands.command import CommandError
 from workers.control.health import judge_now, pages_of
 from workers.control.metrics import NodeMetrics
@@ -68,6 +71,9 @@ from workers.log_levels import FIRST_WORKER_ROW
 from workers.mailbox import Mailbox
 from workers.quick_commands import parse_params
 from workers.settings.sections import Config
+from workers.storage.database import Database
+from workers.storage.gateway_tables import GatewayTables, described_in
+from workers.storage.setup import create
 from workers.tables.streams import StreamTables
 from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS
 from workers.timekeeper.history import HistoryKeeper
@@ -115,8 +121,27 @@ registrar = "sip:reg.example"
 contact = "sip:us@192.0.2.10"
 contact_params = ";ob"
 third_party_registrant = "sip:admin@b.example"
+[gateways.other]
+probe = 0
 [gateways.other.members]
 west = { uri = "sip:192.0.2.52:5070", calls = 9, username = "we", register_seconds = 60 }
+"""
+FROM_ROWS = """
+auth.enabled = false
+media.table = "rtpengine"
+gateways.lines.table = "registrant"
+gateways.media.table = "load_balancer"
+gateways.routes.table = "dr_gateways"
+"""
+ROWS = """
+INSERT INTO rtpengine (socket, set_id) VALUES ('udp:192.0.2.9:2223', 5);
+INSERT INTO registrant (registrar, aor, binding_URI, forced_socket, cluster_shtag)
+    VALUES ('sip:192.0.2.4', 'sip:us@x', 'sip:us@192.0.2.11', 'udp:192.0.2.11:5060', 'vip/1');
+INSERT INTO load_balancer (group_id, dst_uri, resources) VALUES (4, 'sip:192.0.2.5', 'a=3;b=2');
+INSERT INTO dr_gateways (gwid, address) VALUES ('a', '192.0.2.1');
+INSERT INTO dr_carriers (carrierid, gwlist, attrs) VALUES ('cheap', 'a', 'c=1');
+INSERT INTO dr_rules (groupid, prefix, gwlist, attrs)
+    VALUES ('0', '49', '#cheap,a', 'r=1'), ('0', '1', 'a', '');
 """
 DATABASES = """
 policy = "parallel"
@@ -184,6 +209,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 def config(config: Config, clock: None, title: str) -> Config:
     kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     settings = tomllib.loads(SETTINGS) if "nothing" not in title else {}
+    settings |= tomllib.loads(FROM_ROWS) if "rows" in title else {}
     return Config.model_validate(kept | settings)
 
 
@@ -191,12 +217,13 @@ def config(config: Config, clock: None, title: str) -> Config:
 
 
 def make_calls(child: Child) -> None:
-    """Anna and Ben talk to Bob; Carl is parked; Dora's phone rings; Emil and Fritz have hung up."""
+    """Anna talks to Bob; Ben and Carl are parked; Dora's phone rings; the others have hung up."""
     states = {
         b"dora": DialogState.EARLY,
         b"emil": DialogState.DELETED,
         b"fritz": DialogState.DELETED,
     }
+    places = {b"carl": b"701@example.com", b"ben": b"702@example.com", b"dora": b""}
     for number, name in enumerate((b"anna", b"ben", b"carl", *states), 1):
         state = states.get(name, DialogState.CONFIRMED)
         record = DialogRecord(key_of(b"call-" + name, b"tag-" + name), 7, 16, number, state)
@@ -214,9 +241,9 @@ def make_calls(child: Child) -> None:
             callee.sdp, record.variables = b"v=1", {KEPT: b"of OpenSIPS"}
         if name == b"dora":
             record.hidden_account = b"4930777@example.com"
-        if name == b"carl":
+        if name in places:
             record.transferred_by = b"bob@example.com"
-            record.parked = Parked(b"bob", b"701@example.com", 60, NOW + 30).encode()
+            record.parked = Parked(b"bob", places[name], 60, NOW + 30).encode()
         assert child.tables.dialogs.commit(record.key, 0, encode(record), 2**31, units_of(state))
 
 
@@ -236,7 +263,8 @@ def make_gateways(child: Child) -> None:
     for _ in range(3):
         pipes.check(b"trunk1", 10, SBT, now_ms)
         pipes.check(b"calls", 5, TAILDROP, now_ms)
-    pipe_view.accept(pipes, b"trunk1", 2, 1, 4, now_ms)
+    for node in (3, 2):
+        pipe_view.accept(pipes, b"trunk1", node, 1, 2 * node, now_ms)
     for host in ("192.0.2.66", "2001:db8::1"):
         assert bans_of(child).ban(host, 60)
 
@@ -264,7 +292,8 @@ def make_users(child: Child) -> None:
         answers.keep(key, ABSENT, b"", NOW)
     for user in (b"ben", b"carl"):
         answers.keep(b"uexample.com\0" + user, FOUND, b"", NOW)
-    tables.nonces.use(7, NOW * 1_000, 1, 1, NOW)
+    for serial in range(16, 200, 16) if tables.nonces else ():  # twelve for ten places
+        tables.nonces.use(serial, NOW * 1_000 + serial, 1, 1, NOW + 1)
     addresses = [
         [b"1", b"192.0.2.9", b"32", b"5060", b"udp", None, b"trunk"],
         [b"2", b"198.51.100.77", b"24", b"0", b"any", b"sip:*", None],
@@ -328,6 +357,8 @@ def make_past(child: Child) -> None:
         said = busy if number > 1 else invite
         memory.keep(source, to, call.at_ms * 1_000 + number * 1_500, said)
     memory.keep(caller, here, NOW * 1_000_000, invite.replace(b"c@x", b"d@x"))
+    trying = busy.replace(b"486 Busy", b"100 Trying").replace(b"c@x", b"d@x")
+    memory.keep(here, caller, NOW * 1_000_000 + 999, trying)
 
 
 class Clusterer:
@@ -357,10 +388,23 @@ class Others:
 
     def __init__(self, child: Child) -> None:
         self.page, self.access, self.flushes = child.tables.storage, child.tables.access, 0
+        self.read_rows: Callable[[], None] = lambda: None
         self.beat()
         self.tracer = Tracer(child)
 
+    def find_rows(self, child: Child) -> None:
+        """From now on the tables of gateways are read whenever somebody waits."""
+        file = child.config.node.runtime_dir / "rows.db"
+        create(f"sqlite:///{file}")
+        with closing(sqlite3.connect(file)) as database:
+            database.executescript(ROWS)
+        tables = GatewayTables(child, [Database(f"sqlite:///{file}", child.log)])
+        down = child.tables.gateways.claim(b"lb1", 1)
+        health.switch(child.tables.gateways, down, True, b"no answer", NOW * 1_000)
+        self.read_rows = partial(tables._load, described_in(child.config))
+
     def beat(self) -> None:
+        self.read_rows()
         self.flushes += 1
         self.page.write(orjson.dumps(tomllib.loads(DATABASES) | {"flushes": self.flushes}))
         for number in (DOMAINS, ADDRESSES, DIALPLAN) if self.flushes > 1 else ():
@@ -495,7 +539,8 @@ def answered(child: Child, commands: Commands, line: str) -> Any:
     if name == "POST":
         return press(commands, dict(parse_qsl(params[0]))).decode()
     try:
-        reply = commands.call(name, parse_params(params))
+        is_json = params[:1] == ["JSON"]
+        reply = commands.call(name, json.loads(params[1]) if is_json else parse_params(params))
     except CommandError as error:
         return f"{error.code} {error}. {error.advice}".strip()
     return [*fields(reply, wanted)] if wanted else reply
@@ -531,6 +576,9 @@ def test_the_whole_answer(
         if "too much" in title:
             monkeypatch.setattr(Mailbox, "put", lambda *_: False)
             child.clusterer.put = lambda _: False
+        monkeypatch.setattr(script_tables, "MOST_LISTED", 3)
+        if "rows" in title:
+            others.find_rows(child)
         if "nobody answers" in title:
             fall_silent(child, monkeypatch)
         [*heard(child, child.tables.changes.head)]
