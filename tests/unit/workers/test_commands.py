@@ -24,6 +24,7 @@ from workers.control.forks import MOST
 from workers.control.metrics import MetricsEndpoint
 from workers.control.process import ControlEndpoint
 from workers.control.statistics import private_memory
+from workers.settings.file import load
 from workers.settings.node import MetricSettings
 from workers.settings.value_types import parse_endpoint
 from workers.wakeups import Readers
@@ -266,7 +267,10 @@ def test_a_command_that_breaks_is_an_answer(child, lines):
     answer = orjson.loads(answered(endpoint, b'{"jsonrpc":"2.0","id":"x","method":"ps"}'))
     assert answer["error"]["code"] == -32_603
     assert answer["id"] == "x"
-    assert "command failed" in lines[-1]
+    assert re.search("command failed method=ps error=.*ZeroDivisionError", lines[-1])
+    endpoint.commands._commands["ps"] = at_once(lambda: load(child.config.folder / "none"))
+    assert orjson.loads(answered(endpoint, asking("ps", 1)))["error"]["code"] == 500
+    assert child.tables.slots.total(counters.TABLE_FULL) == 0
 
 
 def asking(name: str, number: int) -> bytes:
@@ -284,7 +288,9 @@ def test_what_grows_with_the_tables_is_answered_apart(commands):
     assert not commands.is_quick("nope")
 
 
-def test_nobody_waits_for_a_command_that_takes_long(child):
+def test_nobody_waits_for_a_command_that_takes_long(child, monkeypatch):
+    forks, fork = [], os.fork
+    monkeypatch.setattr(os, "fork", lambda: forks.append(1) or fork())
     endpoint = ControlEndpoint(child)
     read, write = os.pipe()
 
@@ -299,6 +305,8 @@ def test_nobody_waits_for_a_command_that_takes_long(child):
         waits = [asyncio.create_task(endpoint.answer(asking("wait", n))) for n in range(MOST + 1)]
         assert b"ul_dump" in await endpoint.answer(asking("which", 1))
         assert not any(task.done() for task in waits)
+        await asyncio.sleep(0)
+        assert len(forks) == MOST, "the last one waits for its turn"
         while waits:
             os.write(write, b"at last")
             await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
@@ -316,6 +324,11 @@ def test_a_fork_that_dies_says_nothing_wrong(child):
     endpoint.commands._commands["die"] = lambda: os.kill(os.getpid(), signal.SIGKILL)
     answer = orjson.loads(answered(endpoint, asking("die", 1)))
     assert (answer["id"], answer["error"]["code"]) == (1, -32_603)
+    answer = orjson.loads(answered(endpoint, b"[%b]" % asking("die", 1)))
+    assert (answer["id"], answer["error"]["message"]) == (
+        None,
+        "Internal error: its process has died",
+    )
 
 
 def test_a_fork_gives_way_to_others_and_leaves_nothing_behind(child, lines, monkeypatch):
@@ -328,6 +341,10 @@ def test_a_fork_gives_way_to_others_and_leaves_nothing_behind(child, lines, monk
     assert niceness == min(19, os.nice(0) + 5)
     with pytest.raises(ChildProcessError):
         os.waitpid(pid, os.WNOHANG)
+    endpoint.commands._commands["pid"] = at_once(lambda: os.getpid())
+    asked = asking("pid", 1), asking("pid", 1) + b" " * 4_096, b"[%b]" % asking("pid", 1)
+    is_here = [b":%d," % os.getpid() in answered(endpoint, line) for line in asked]
+    assert is_here == [True, False, False], "what is long to read is read apart"
     monkeypatch.setattr("workers.control.forks.LONGEST_S", 0.0)
     error = orjson.loads(answered(endpoint, asking("hang", 1)))["error"]
     assert error["message"] == "Internal error: it has taken too long"

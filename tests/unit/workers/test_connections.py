@@ -95,7 +95,8 @@ def test_a_conversation_that_fails_is_ended_and_logged(door, lines):
         client, other = door.client(), door.client()
         assert await said(other, b"hello\n") == b"hello\n"
         assert await said(client, b"fail\n") == await said(door.client(), b"late\n") == b""
-        assert await said(other, b"still here\n") == b"still here\n"
+        assert await said(door.client(), b"\n") == b"\n"
+        assert await said(other, b"still here\n") == b"still here\n", "they have left their places"
 
     door.open(scenario)
     (line,) = lines
@@ -213,6 +214,27 @@ def test_who_has_asked_by_the_end_is_answered_and_no_longer_heard(door):
 
     door.open(scenario)
     assert answers == [b"last words\n"]
+
+
+def test_the_end_does_not_wait_for_ever_for_who_does_not_read(door):
+    door.connections = Connections("door", MOST, lambda stream: stream.send(bytes(1 << 22)), None)
+    door.client()
+    door.open(lambda: door.connections.finish(0.0))
+
+
+def test_who_says_nothing_is_hung_up_on_and_who_ends_is_answered(door, child, monkeypatch):
+    door.connections = ControlEndpoint(child).connections
+
+    async def scenario() -> None:
+        loop, client = asyncio.get_running_loop(), door.client()
+        client.sendall(b"no end of a line")
+        client.shutdown(socket.SHUT_WR)
+        assert b"Parse error" in await loop.sock_recv(client, 999)
+        assert await loop.sock_recv(client, 1) == b""
+        monkeypatch.setattr("workers.control.process.IDLE_S", 0.0)
+        assert await loop.sock_recv(door.client(), 1) == b""
+
+    door.open(scenario)
 
 
 def test_whom_a_failed_callback_left_waiting_is_not_left_open(door, child, lines):

@@ -27,6 +27,7 @@ from proxy.dialog.states import DialogState
 from proxy.errors import ExitStatus, SipherdError
 from proxy.limits import counters, measures
 from proxy.limits.source import source_of
+from proxy.shm.page import Page
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
 from tests.unit.workers.test_cli import called
 from tests.unit.workers.test_live_settings import with_one
@@ -292,6 +293,9 @@ def test_who_watches_hears_of_changes_but_not_of_a_moment(waiter, pages):
         pages.slots.beat(FIRST_WORKER_ROW, at)
 
     assert (health.look(waiter.folder).why, waiter.slept) == ("serving", 0)
+    Page.create(str(waiter.folder / "cluster.status"))
+    assert health.look(waiter.folder).status is HealthStatus.NOT_SYNCED
+    (waiter.folder / "cluster.status").unlink()
     (file := waiter.folder / "s.toml").write_text('node.runtime_dir = "."')
     waiter.then = {1: partial(beat, 1), 7: partial(beat, NOW), 9: pages.places.stop}
     waiter.then[40] = lambda: 1 / 0  # ends it
@@ -562,6 +566,7 @@ def said_to(endpoint: MetricsEndpoint, request: bytes, source: str = "") -> byte
         (b"GET /metrics?name=x HTTP/1.0", 200),
         (b"GET / HTTP/1.1", 404),
         (b"GET HTTP://sip.example.com:9090/metrics HTTP/1.1", 200),
+        (b"GET http://sip.example.com/x/metrics HTTP/1.1", 404),
         (b"GET http://sip.example.com HTTP/1.1", 404),
         (b"OPTIONS /metrics HTTP/1.1", 404),
         (b"GET /metrics/ HTTP/1.1", 404),
@@ -614,6 +619,13 @@ def test_after_a_reload_a_new_domain_leads_to_the_metrics(child):
     assert found == [b"421", b"200"]
 
 
+def test_half_a_request_is_not_waited_for_without_an_end(child, monkeypatch):
+    monkeypatch.setattr("workers.control.http_endpoint.REQUEST_S", 0.0)
+    for half in (b"GET /health", b"GET /health HTTP/1.1\r\nContent-Length: 2\r\n\r\n"):
+        with pytest.raises(TimeoutError):
+            said_to(MetricsEndpoint(child, ADDRESS, Forks(child)), half)
+
+
 def test_an_answer_is_good_for_a_second(child):
     now = 10.0
     endpoint = MetricsEndpoint(child, ADDRESS, Forks(child), lambda: now)
@@ -631,7 +643,7 @@ def test_a_fault_is_an_answer_and_a_log_line(whole, lines):
     whole.tables.storage.write(b"no JSON")
     endpoint = MetricsEndpoint(whole, ADDRESS, Forks(whole))
     assert asyncio.run(endpoint.answer(b"/metrics")).status == 500
-    assert any("metrics failed" in line for line in lines)
+    assert any("metrics failed error=" in line for line in lines)
 
 
 def test_a_guesser_keeps_out_only_who_tries_a_password(child):
@@ -640,5 +652,6 @@ def test_a_guesser_keeps_out_only_who_tries_a_password(child):
     login, found = b"Authorization: Basic eDp5\r\n", []
     for source, header in (("192.0.2.1", b""), ("192.0.2.1", login), ("192.0.2.2", login)):
         request = b"GET /metrics HTTP/1.1\r\n" + header + b"\r\n"
-        found.append(said_to(endpoint, request, source).split()[1])
-    assert found == [b"200", b"429", b"200"]
+        found.append(said_to(endpoint, request, source))
+    assert [each.split()[1] for each in found] == [b"200", b"429", b"200"]
+    assert b"\r\nRetry-After: 1\r\n" in found[1]

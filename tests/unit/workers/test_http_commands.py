@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from tests.unit.workers.test_health import ADDRESS, said_to
+from tests.unit.workers.test_live_settings import with_one
 from workers.control import http_endpoint
 from workers.control.commands import Commands
 from workers.control.connections import Stream
@@ -64,9 +65,6 @@ def test_only_who_knows_the_password_is_heard(child, monkeypatch, lines, first, 
     assert found == status
     assert (b"ran {}" in body or b"<!doctype" in body) == (status == 200)
     assert len(lines) == (status == 401 and said is not None)
-    if lines:
-        user = "" if said.islower() else "noc" if said[6:9] == "bm9" else "sipherd"
-        assert f"user={user}" in lines[0]
     assert not any("nigh" in line for line in lines), "a password is nobody's business"
 
 
@@ -101,6 +99,23 @@ def test_no_foreign_page_reads_or_presses_anything(child, monkeypatch, first, he
         assert asked(child, first, headers, b"end=1.2.3")[0] == 405, "there are no buttons"
 
 
+@pytest.mark.parametrize(
+    ("request_", "told"),
+    [
+        ("GET /mi HTTP/1.1", "Allow: POST"),
+        ("POST / HTTP/1.1", "Allow: GET"),
+        ("GET / HTTP/1.1", 'WWW-Authenticate: Basic realm="sipherd"'),
+        (f"GET / HTTP/1.1\r\nAuthorization: {login('noc:ni:ght')}", "WWW-Authenticate: Basic "),
+    ],
+)
+def test_a_refusal_says_what_would_do(child, lines, monkeypatch, request_, told):
+    monkeypatch.setattr(http_endpoint, "PENALTY_S", 0.0)
+    child.config = with_one(child.config, "control", "password", "night")
+    endpoint = HttpCommands(child, ADDRESS, None, None, None)
+    assert f"\r\n{told}".encode() in said_to(endpoint, f"{request_}\r\n\r\n".encode(), "192.0.2.1")
+    assert all('source=192.0.2.1 user=noc reason="wrong password"' in line for line in lines)
+
+
 def test_a_browser_shows_the_page_alone_and_keeps_nothing_of_it(child):
     endpoint = HttpCommands(child, ADDRESS, Forks(child).ask, Commands(child), Forks(child))
     page = said_to(endpoint, b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")  # type: ignore[arg-type]
@@ -120,23 +135,28 @@ def test_a_browser_shows_the_page_alone_and_keeps_nothing_of_it(child):
     ]
 
 
-def test_the_log_says_where_commands_are_served_and_why_not(child, lines):
+def test_the_log_says_once_where_commands_are_served_and_why_not(child, lines, monkeypatch):
+    for pause in ("AGAIN_S", "PAUSE_S"):
+        monkeypatch.setattr(http_endpoint, pause, 0.0)
+
+    async def turns() -> str:
+        for _ in range(5):
+            await asyncio.sleep(0)
+        return lines.pop()
+
     async def play() -> None:
         with socket.create_server(("127.0.0.1", 0)) as taken:
             address = Endpoint(*taken.getsockname())
             endpoint = HttpCommands(child, address, None, Commands(child), Forks(child))  # type: ignore[arg-type]
-            await served(endpoint, f"commands not served address={address} reason=")
-        await served(endpoint, f"commands are served address={address}")
-
-    async def served(endpoint: HttpCommands, words: str) -> None:
-        task = asyncio.create_task(endpoint.serve())
-        async with asyncio.timeout(20):
-            while not any(words in line for line in lines):
-                await asyncio.sleep(0)
+            task = asyncio.create_task(endpoint.serve())
+            assert f'commands not served address={address} reason="Address already' in await turns()
+        assert f"commands are served address={address}" in await turns()
         task.cancel()
         await endpoint.connections.finish(0.0)
+        socket.create_server((address.host, address.port)).close()  # for whoever comes next
 
     asyncio.run(play())
+    assert lines == []
 
 
 def test_a_body_is_asked_for_and_may_come_in_pieces(child):
@@ -168,6 +188,7 @@ def test_a_button_leads_back_and_a_page_that_fails_says_so(child, monkeypatch):
     endpoint = HttpCommands(child, ADDRESS, None, Commands(child), Forks(child))
     pressed = asyncio.run(endpoint.answer(b"/", b"q=%C3%A4+b"))
     assert (pressed.status, pressed.headers) == (303, (("Location", "/?q=%C3%A4+b"),))
+    assert asked(child, "POST /mi", {}, b" \n")[0] == 400
     monkeypatch.setattr("workers.control.page.Page.render", lambda *_: 1 / 0)
     assert asked(child, "GET /", {}) == (500, b"There is no page now: its process has died.\n")
     monkeypatch.setattr("workers.control.page.Page.render", lambda *_: signal.pause())

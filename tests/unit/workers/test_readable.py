@@ -18,7 +18,7 @@ CONTACTS = [{"Contact": "sip:a@b", "Expires": 3}, {"Contact": "sip:alice@b", "Ex
         ({}, ["none"]),
         (["ps", "which"], ["ps", "which"]),
         ({"up": True, "since": None, "why": ""}, ["up     yes", "since  -", "why    -"]),
-        ({"up": False, "by": ["a", True]}, ["up  no", "by  a, yes"]),
+        ({"up": False, "by": ["ë", True], "of": {}}, ["up  no", "by  ë, yes", "of  -"]),
         ([{"a": 1}, {"bb": 2.5}], ["a   bb", "1    -", "-  2.5"]),
         ([{"Expires": 7}, {"Expires": "never"}], ["Expires", "7", "never"]),
         ({"a": [[1]], "b": [[2]]}, ["a:", "    1", "b:", "    2"]),
