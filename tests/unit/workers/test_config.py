@@ -15,6 +15,7 @@ from workers.plain_sources import PURE
 from workers.roles import child_specs
 from workers.settings import extras
 from workers.settings.file import load
+from workers.settings.live import fixed, moved
 from workers.settings.node import ListenSettings
 from workers.settings.push import PushSettings
 from workers.settings.sections import Config
@@ -200,6 +201,7 @@ def test_packages_that_are_missing_are_all_named():
     [
         ("[workers]\nudp = 65", "2: [workers] udp must be at most 64, not 65"),
         ("workers = 3", "1: [workers] is a section: write [workers] on a line of its own"),
+        ('[node]\ndomains = [\n"a",\n"ä"]', '4: [node] domains "ä" is not a domain name'),
         ("\npath = 3", "2: unknown setting path"),
         ("\n[node]\ndomains = [", "3: this is not TOML: Invalid value"),
         (
@@ -391,7 +393,10 @@ def test_what_follows_from_several_settings(tmp_path, text, said, value):
     assert getattr(loaded(tmp_path, text), said) == value
 
 
-@pytest.mark.parametrize("text", ["[push]\nurl = 'http://h/'", "[webhook]\nurl = 'http://h/'"])
+@pytest.mark.parametrize(
+    "text",
+    ["[push]\nurl = 'http://h/'", "[webhook]\nurl = 'http://h/'", "[lookups]\nenabled = true"],
+)
 def test_what_asks_web_servers_switches_their_process_on(tmp_path, monkeypatch, text):
     file = tmp_path / "s.toml"
     file.write_text(text)
@@ -438,3 +443,9 @@ def test_the_slow_sources_serve_only_those_who_want_them(monkeypatch):
     start.refuse_uncompiled(Config.model_validate({"workers": {"pure": True}}))
     monkeypatch.setenv(PURE, "")
     start.refuse_uncompiled(Config())
+
+
+def test_a_tag_cannot_get_another_address_while_the_server_runs():
+    tags = ({"vip": {"address": each}} for each in ("192.0.2.1", "192.0.2.2"))
+    old, new = (Config.model_validate({"cluster": {"tags": each}}) for each in tags)
+    assert [each[:21] for each in moved(fixed(old), new)] == ["[cluster] tags cannot"]

@@ -36,12 +36,12 @@ def test_files_that_the_server_cannot_read_are_named(folder):
     file, script = folder.parent / "s.toml", folder.parent / "policy.py"
     script.write_text("async def on_request(request): pass\n")
     file.write_text('[routing]\nscript = "policy.py"\n')
-    config, groups = load(file), os.getgroups()
+    config, group, groups = load(file), os.getegid(), os.getgroups()
     assert hidden_from_server(config) == []
     script.chmod(0o640)
     told = f"{script} cannot be read by nobody, to whom {folder} belongs"
     assert hidden_from_server(config) == [told]
-    assert (os.geteuid(), os.getgroups()) == (0, groups), "root is root again"
+    assert (os.geteuid(), os.getegid(), os.getgroups()) == (0, group, groups), "root is root again"
     assert os.access(script, os.R_OK, effective_ids=True)
 
 
@@ -70,6 +70,8 @@ def test_music_has_to_be_where_its_engine_is(folder):
         told.append(list(missing_music(load(file))))
     assert told == [[], [f"[media] music: there is no {music} on this machine"]]
     music.touch()
+    assert list(missing_music(load(file))) == []
+    file.write_text('[media]\nrtpengine = ["127.0.0.1"]')
     assert list(missing_music(load(file))) == []
 
 

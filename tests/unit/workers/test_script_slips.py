@@ -84,7 +84,7 @@ def test_a_script_that_no_worker_can_use(text, told, tmp_path):
             ["2: it has to be find_password(server, name, realm)."],
         ),
         (
-            "async def on_request(r): pass\ndef ask(r):\n    _ = [prnt for _ in r]",
+            "async def on_request(r): NameError\ndef ask(r):\n    _ = [prnt for _ in r]",
             ["3: prnt is not defined: perhaps print."],
         ),
     ],
@@ -164,6 +164,14 @@ async def on_request(request):
                 "(user := {})",
             )
         ),
+        (
+            "user = request.authorize()\n    await request.sleep(1)\n    user.name",
+            "request.authorize",
+        ),
+        (
+            "def again():\n        return again() if guard else way_out(request)\n    again()",
+            "again",
+        ),
         ("request.send_request('OPTIONS', 'sip:a').status", "request.send_request"),
         ("await guard.knows(request)\n    way = request.relay()\n    way.status", "request.relay"),
         ("async def later():\n        return 1\n    later()", "later"),
@@ -198,6 +206,8 @@ def refuse(file: Path) -> None:
         "    way = request.relay()\n    await request.sleep(5)\n    if way.status:\n        return",
         "request.values['asked'] = request.http_get('http://x/')",
         "way = request.relay()",
+        "asked = request.authorize()\n    print(asked)",
+        "async def pages():\n        yield 1\n    await pages().asend(None)",
         "asked = request.is_from_us and request.authorize()\n    if asked:\n        await asked",
         "await way_out(request)",
         "if await guard.admits(request):\n        request.save()",
@@ -285,6 +295,11 @@ def test_modules_that_the_script_imports(tmp_path, monkeypatch):
     ("text", "told"),
     [
         ("request.relay(timeot=3)", "`relay` takes no `timeot`: perhaps timeout."),
+        (
+            "request.reply(*ROW), request.reply(reason='')",
+            "`reply` is missing a required argument: 'status'.",
+        ),
+        ("request.ban(**{}), request.count('x')", "count(): [metrics] counters has no x."),
         ("request.reply()", "`reply` is missing a required argument: 'status'."),
         ("request.save(1)", "`save` gets too many positional arguments."),
         ("await request.save()", "`save` is done at once: leave out `await`."),
@@ -406,6 +421,11 @@ def test_what_workers_have_to_know_of_a_script(other, is_imported, tmp_path, mon
         script = load_policy(written(tmp_path, f"{text}\nasync def on_request(request): pass\n"))
         sys.modules.pop("own_rules", None)
         assert (script.transfers, script.hides, script.renames) == wanted
+
+
+def test_who_counts_wrong_passwords_may_ban(tmp_path):
+    file = written(tmp_path, "async def on_request(request): request.ban('192.0.2.9', 60)")
+    assert slips(file, Config.model_validate({"flood": {"wrong_passwords": 5}})) == []
 
 
 def test_work_by_the_clock(tmp_path):
