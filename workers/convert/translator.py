@@ -256,7 +256,7 @@ class Translator(Scope):
             code = self.test(value)
             if is_asked:
                 remark_on(self, value)
-            elif code != FALSE:
+            if code != FALSE:
                 self._go_on_unfound(value, before)
         if not is_asked and code.text.endswith(" is not None") and self._is_proof(value):
             self.remark("nothing asks whether the password is right, so everybody passes", SAFETY)
