@@ -24,6 +24,7 @@ from workers.convert.code import (
     as_int,
     as_text_argument,
     constant,
+    in_bytes,
     literal,
     quoted,
 )
@@ -200,9 +201,7 @@ def change_target(scope: Scope, given: dict[str, str], keeps_port: bool) -> None
     """The same where `$ru =` or lookup() has put another URI in its place."""
     if "host" in given and not keeps_port:
         given = {"port": "0"} | given
-    said = ", ".join(
-        f"{name}={'b' if value.startswith(chr(34)) else ''}{value}" for name, value in given.items()
-    )
+    said = ", ".join(f"{name}={in_bytes(value)}" for name, value in given.items())
     code = Code(f"changed(request, {scope.read('targets').text}, {said})", "list")
     scope.write("targets", code)
     scope.path.turn(lambda fact: [fact._replace(where=fact.where or "targets", uri="targets")])

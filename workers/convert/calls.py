@@ -38,6 +38,7 @@ from workers.convert.code import (
     as_text_argument,
     both,
     constant,
+    in_bytes,
     joined,
     literal,
     opposite,
@@ -546,7 +547,7 @@ def edit_number(scope: Scope, call: Call) -> Code:
     before = re.fullmatch(r"request\.change_uri\(user=(.*)\)", getattr(last(scope), "text", ""))
     if before and "=" not in before[1]:  # several steps are one
         scope.nodes.pop()
-        number = before[1]
+        number = in_bytes(before[1])
     if call.name == "prefix":
         head = as_bytes(text_with_variables(scope, first(scope, call)))
         scope.line(f"request.change_uri(user={head.within(ADDED)} + {number})")

@@ -42,7 +42,7 @@ _OPPOSITES: Final = {
     " <= ": " > ",
 }
 _VALUE: Final = r'(?:b?"[\w.-]*"|-?\d+|None)'
-_EQUALS: Final = re.compile(rf"(.+) (?:==|in) ({_VALUE}|\({_VALUE}(?:, {_VALUE})+\))")
+_EQUALS: Final = re.compile(rf"(.+)(?<! not) (?:==|in) ({_VALUE}|\({_VALUE}(?:, {_VALUE})+\))")
 _ONE_METHOD: Final = re.compile(r"request\.method (?:==|in) ")
 _ACTS: Final = re.compile(
     r"await |:=|missing\("
@@ -190,6 +190,12 @@ def as_text_argument(value: Code) -> str:
     found = constant(value)
     is_plain = found is not None and found.isprintable() and value.text.startswith("b")
     return quoted(found) if found is not None and is_plain else value.text
+
+
+def in_bytes(argument: str) -> str:
+    """Such an argument where only bytes will do."""
+    found = _constant(argument)
+    return argument if found is None else literal(found).text
 
 
 def as_bytes(value: Code) -> Code:
