@@ -290,7 +290,8 @@ class UdpWorker:
         if media is not None and fd in self.engine_sockets.by_descriptor:
             self.engine_sockets.receive(fd, media, self.loop.core)
         else:
-            readable, writable = bool(events & select.EPOLLIN), bool(events & select.EPOLLOUT)
+            # An error, such as "nobody there", is taken by reading.
+            readable, writable = bool(events & ~select.EPOLLOUT), bool(events & select.EPOLLOUT)
             self.resolver.process(fd, readable, writable)
 
     def learn(self) -> None:

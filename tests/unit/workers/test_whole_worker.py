@@ -31,6 +31,7 @@ from workers.internal_messages import InternalMessage
 from workers.settings.node import ListenSettings
 from workers.settings.phones import RegistrarSettings
 from workers.settings.policy_script import compile_script
+from workers.settings.routing import ResolverSettings
 from workers.settings.sections import Config
 from workers.settings.streams import StreamSettings
 from workers.tables.streams import StreamTables
@@ -164,6 +165,21 @@ def test_it_serves_until_it_is_told_to_leave_or_its_supervisor_is_gone(office, i
     found = child.tables.location.count, office.counted(ids.DNS_QUERIES)
     assert found == ((200, 2) if is_told else (0, 0))
     assert worker.lifecycle.bell.poll(0) == [] or not is_told, "else it would never sleep again"
+
+
+def test_a_name_server_that_is_not_running_is_given_up_at_once(child):
+    """The kernel tells that as an error of the socket, again and again until it is read."""
+    settings = ResolverSettings.model_validate({"nameservers": [f"127.0.0.1:{free_port()}"]})
+    child.config, found = child.config.model_copy(update={"resolver": settings}), []
+    with ExitStack() as open:
+        worker = Office(child, open).worker
+        open.callback(worker.resolver.close)
+        worker.resolver.resolve(b"gw.example.com", 5060, b"", found.append)
+        for _ in range(2):  # tries
+            for fd, events in [] if found else worker.poller.poll(20):
+                worker.hear(fd, events)
+        assert [each.failure for each in found] == ["DNS does not answer"]
+        assert worker.poller.poll(0) == []
 
 
 def test_it_hears_whatever_others_tell_a_worker(office):
