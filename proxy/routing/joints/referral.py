@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final, NamedTuple
+from urllib.parse import unquote_to_bytes
 
 from proxy.constants import ALLOW
 from proxy.dialog.decoded import DialogRecord, Leg
@@ -13,9 +15,10 @@ from proxy.registrar.domains import Domains
 from proxy.sip.header_ids import REFER_TO
 from proxy.sip.headers import parse_name_addr, renamed
 from proxy.sip.message import Message
-from proxy.sip.uri import parse_uri, unescape_user, uri_with
+from proxy.sip.uri import parse_uri, uri_with
 
 NUMBER: Final = 1  # the CSeq of the INVITE: its From tag is new
+CONTROL: Final = re.compile(rb"[\0-\x08\n-\x1f\x7f]")
 
 
 class Wish(NamedTuple):
@@ -69,11 +72,17 @@ def without_method(uri: bytes) -> bytes:
 
 
 def replaces_in(headers: bytes) -> bytes:
-    """The Replaces among the headers of a URI (RFC 3261 §19.1.1); empty: there is none."""
+    """The Replaces among the headers of a URI (RFC 3261 §19.1.1); empty: there is none.
+
+    BadMessage if it would be no single line.
+    """
     for each in headers.split(b"&"):
         name, _, value = each.partition(b"=")
         if name.lower() == b"replaces":
-            return unescape_user(value)
+            plain = unquote_to_bytes(value)
+            if CONTROL.search(plain):
+                raise BadMessage("a control character in Replaces")
+            return plain
     return b""
 
 

@@ -34,6 +34,11 @@ def refer(*targets: str, to: bytes = b"<sip:bob@example.com>") -> Message:
             [f"<sip:carol@else.example{CALL}>"],
             Wish(b"sip:carol@else.example", b"y;to-tag=1;from-tag=2"),
         ),
+        (
+            ["<sip:carol@else.example?X=1&Replaces=%3c1%25%3e%40%5B%3A%3A1%5D%3B%20to-tag%3D1&Y>"],
+            Wish(b"sip:carol@else.example", b"<1%>@[::1]; to-tag=1"),
+        ),
+        ([f"<sip:carol@else.example{CALL}%0D%0ASubject%3A%20more>"], None),
         (["<sip:carol@else.example;method=BYE>"], None),
         (["mailto:carol@else.example"], None),
         ([], None),
