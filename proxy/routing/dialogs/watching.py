@@ -177,6 +177,10 @@ def watcher_of(request: Request, known: Binding | None, expires: int) -> Binding
     watcher.instance = name_of(message.call_id, message.from_tag)
     watcher.received = caller_reached_at(message, request.source)
     watcher.path = routes_to_caller(message)
+    if known is not None and message.to_tag:
+        watcher.path = known.path  # proxies need not say it again (RFC 3261 §12.2)
+        if not watcher.contact:
+            watcher.contact, watcher.received = known.contact, known.received
     watcher.socket = listener.reach
     watcher.expires = expires
     watcher.methods = worker.wall if known is None else known.methods

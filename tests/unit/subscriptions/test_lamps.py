@@ -138,6 +138,22 @@ def test_a_watcher_behind_another_proxy_is_told_by_way_of_it(office):
     assert (told.call_id, told.request_uri) == (b"far", b"sip:103@192.0.2.3:5060")
     assert told.named(b"Route") == [route.encode()]
     assert (told.from_uri, told.to_uri) == (b"sip:102@example.com", b"sip:103@example.com")
+    office.subscribe("103", "102", 600)  # a route set stays as it is (RFC 3261 §12.2)
+    office.turn(1)
+    told = proxy.last("NOTIFY")
+    assert told.named(b"Subscription-State") == [b"active;expires=600"]
+    assert told.named(b"Route") == [route.encode()]
+
+
+def test_a_watcher_that_leaves_out_its_contact_is_where_it_was(office):
+    watcher = office.phones["103"]
+    watcher.contact = "sip:103@10.0.0.3"
+    for expires, contact in ((900, watcher.contact), (600, "")):
+        office.subscribe("103", "102", expires, contact=contact)
+        office.turn(1)
+        told = watcher.last("NOTIFY")
+        assert told.named(b"Subscription-State") == [b"active;expires=%d" % expires]
+        assert told.request_uri == b"sip:103@10.0.0.3"
 
 
 def test_quick_changes_are_told_once_a_second_and_the_last_one_always(office):
