@@ -415,3 +415,16 @@ async def parks_hidden(request: Request) -> None:
     if request.method == "INVITE" and not request.in_dialog:
         request.hide()
     await parks(request)
+
+
+async def picks_up(request: Request, policy: Policy = record_all) -> None:
+    """*8 and a user takes what rings there."""
+    if not request.uri.user.startswith(b"*8") or request.in_dialog:
+        await transfers(request, policy)
+    elif not await request.pick_up(request.uri.user[2:]):
+        request.reply(404)
+
+
+async def stands_and_picks_up(request: Request) -> None:
+    """The same with calls in which each side speaks to the server."""
+    await picks_up(request, stands_between)

@@ -4,8 +4,9 @@ Only who has made a call can replace it while it rings (RFC 3891 §3). Where the
 telephones, the INVITE of whoever takes the call goes there, with Replaces: that telephone cancels
 what rings, and talks to the new one.
 
-A carrier would refuse that. For a call from outside it is the telephone which takes it that has to
-know Replaces: it hears its own call ring, and gets the caller's INVITE in place of it.
+A carrier would refuse that, and who is being transferred has not made the call that rings. Then it
+is the telephone which takes it that has to know Replaces: it hears its own call ring, and gets the
+caller's INVITE in place of it.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.constants import INTERNAL_LISTENER, RING_TOO_MESSAGE
 from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.hidden import hidden_with
+from proxy.dialog.joint import is_there
 from proxy.dialog.layout import AT_STATE
 from proxy.dialog.nat import caller_reached_at
 from proxy.dialog.route_set import target_of
@@ -22,6 +25,7 @@ from proxy.registrar.lookup import Target, target_for
 from proxy.routing.auth.authentication import User
 from proxy.routing.client.own_requests import invites_of
 from proxy.routing.dialogs.watching import is_colleague
+from proxy.routing.hiding.between import call_shown
 from proxy.routing.worker_context import WorkerContext
 from proxy.shm.table import Table
 from proxy.sip.header_ids import RECORD_ROUTE
@@ -53,12 +57,15 @@ async def pick_up(request: Request, user: bytes, strangers: bool) -> bool:
     if found is None or found.leg is None or not found.rings:
         return False
     call, caller = found.call, found.call.caller
-    phone = phone_at(worker, call.from_uri, caller.contact)
+    phone = phone_at(worker, call.from_uri, caller.contact) if is_there(call, True) else None
     if phone is None:
         await take_from_outside(request, call, b"sip:" + taker.aor if taker else b"")
         return True
-    tags = b";to-tag=%b;from-tag=%b;early-only" % (caller.tag, found.leg.tag)
-    request.add_header(b"Replaces", call.call_id + tags)
+    name = b"%b;to-tag=%b;from-tag=%b;early-only" % (call.call_id, caller.tag, found.leg.tag)
+    hidden = hidden_with(call, found.leg)
+    if hidden is not None:
+        name = call_shown(worker.signer, hidden, False, name)
+    request.add_header(b"Replaces", name)
     request.add_header(b"Require", b"replaces")  # a telephone without it would ring
     request.relay([phone])
     return True
