@@ -205,3 +205,30 @@ def test_a_session_is_refreshed_from_a_call_that_has_none(
     assert answer == [f"{asker} <- 200 Answer (INVITE)"]
     assert flow.run([f"ack {asker}", "wait 567", "sweep"])[2:] == []
     assert f"{other} <- BYE" in " ".join(flow.run(["wait 1", "sweep"]))
+
+
+@pytest.mark.parametrize(
+    ("refresher", "said", "seconds", "then"),
+    [
+        ("uac", "Session-Expires: 500;refresher=uas", 468, "BYE"),
+        ("uac", "Subject: no timer any more", 5_000, ""),
+        ("uas", "Session-Expires: 500;refresher=uac", 250, "UPDATE"),
+        ("uas", "Subject: it is left to us", 300, "UPDATE"),
+    ],
+)
+def test_the_session_of_who_is_moved_counts_from_there(
+    tmp_path: Path, refresher: str, said: str, seconds: int, then: str
+) -> None:
+    """Any re-INVITE is a refresh, and one without a word of it ends the timer (RFC 4028 §7)."""
+    flow = Flow(tmp_path)
+    asks = f"Allow: UPDATE|Supported: timer|Session-Expires: 600;refresher={refresher}"
+    flow.run(["world policy=stands_and_transfers dialogs=100", *SET_UP[:3]])
+    flow.run([f'invite carrier bob call_id=x headers="{asks}"', *SET_UP[4:], "wait 290"])
+    flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@example.com>|Refer-Sub: false"'])
+    flow.run(["wait 0", MOVED[0][0], "wait 0"])
+    turned = b"600;refresher=" + (b"uas" if refresher == "uac" else b"uac")
+    assert flow.phones["carrier"].last("INVITE").named(b"Session-Expires") == [turned]
+    flow.run([f'reply carrier 200 body=a headers="Content-Type: application/sdp|{said}"'])
+    assert flow.run(["reply bob 200 BYE", f"wait {seconds - 1}", "sweep"])[1:] == []
+    heard = [line.split()[2] for line in flow.run(["wait 1", "sweep"]) if "carrier <-" in line]
+    assert heard == then.split()

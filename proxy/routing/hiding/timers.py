@@ -17,7 +17,7 @@ from proxy.dialog.joint import joint_in, later_field
 from proxy.dialog.layout import AT_FLAGS, TIMED
 from proxy.dialog.nat import sender_reached_at
 from proxy.dialog.route_set import target_of
-from proxy.dialog.session_timers import SessionTimer, timer_from, timers_in, timers_text
+from proxy.dialog.session_timers import SessionTimer, timer_from, timers_in, timers_of, timers_text
 from proxy.errors import Refused
 from proxy.routing.hiding.shown import Changes, lines_of
 from proxy.shm.words import get_u32
@@ -78,6 +78,12 @@ def request_timed(
     return without_timer(request), b"Supported: timer\r\n" + session
 
 
+def own_lines(record: DialogRecord, to_caller: bool) -> bytes:
+    """What a re-INVITE of our own says, for one without a word of it ends the timer (§7.2)."""
+    timer = timers_of(record).get(to_caller)
+    return b"" if timer is None else b"Supported: timer\r\n" + timer.line(b"uac", b"uas")
+
+
 def check_interval(request: Message) -> None:
     """Refused for a session that would have to be refreshed all the time (§9)."""
     timer = wanted(request, b"uas")
@@ -124,6 +130,14 @@ def answer_timed(
         note_own(worker, dialog, here)
         note_own(worker, worker.calls.joints.partner(dialog), there)
     return without_timer(answer), b"" if asking is None else granted(asking)
+
+
+def own_answered(worker: Any, dialog: Dialog, to_caller: bool, answer: Message) -> None:
+    """The 2xx to a re-INVITE of our own: a session counts from here, whoever refreshes it."""
+    timer, said = timers_of(dialog.record()).get(to_caller), wanted(answer, b"uac")
+    if timer is not None:
+        ours = timer if said is None else timer._replace(seconds=said.seconds)
+        note(worker, dialog, {to_caller: ours if timer.method else said})
 
 
 def note_own(worker: Any, dialog: Dialog | None, timer: SessionTimer | None) -> None:

@@ -10,6 +10,7 @@ from proxy.dialog.joint import End
 from proxy.dialog.numbering import take_number
 from proxy.dialog.within import Content
 from proxy.routing.client.own_requests import CROSSED
+from proxy.routing.hiding.timers import own_answered, own_lines
 from proxy.routing.joints.messages import PAUSE_S, Acknowledgement, within
 from proxy.routing.joints.streams import seen_by_engine
 from proxy.sip.description import description_of
@@ -57,7 +58,8 @@ class Reinvite(Timed):
         dialog, record, leg = found
 
         def send(message: Message) -> None:
-            what = ("INVITE", self.cseq, self.report, Content(b"", description_of(message)))
+            content = Content(own_lines(record, self.end.is_caller), description_of(message))
+            what = ("INVITE", self.cseq, self.report, content)
             self.transfer.own.send(record, leg, self.end.is_caller, *what, None, self.hear)
 
         asked = within(record, leg, self.end.is_caller, "INVITE", self.cseq, self.offer)
@@ -80,6 +82,9 @@ class Reinvite(Timed):
     def hear(self, response: Message) -> bool:
         """An answer; whether its ACK has to wait."""
         self.reply = response
+        dialog = self.transfer.joints.open(self.end.key) if response.status < 300 else None
+        if dialog is not None and dialog.is_live:
+            own_answered(self.transfer.worker, dialog, self.end.is_caller, response)
         if self.acknowledgement is not None:
             self.acknowledgement.send()
         return not self.offer and self.said != b""
