@@ -100,10 +100,11 @@ def test_a_place_in_files_that_are_renamed_and_cut_off(tmp_path: Path) -> None:
     file = tmp_path / "cdr"
     old, new = tmp_path / "cdr.1", tmp_path / "cdr"
     assert unread(file, None) == ([], None)
-    old.write_text('{"did": "a"}\nnonsense\n{"did": "b"}\n{"did": "half')
+    old.write_text('{"did": "a"}\nno\n7\n{ }\n{"did": "b"}\n{"did": "half')
     found, place = unread(file, None)
     assert ([each["did"] for each in found], place) == (["a", "b"], Place("a", 35))
     assert unread(file, place) == ([], place)
+    (tmp_path / "cdr.2.gz").write_bytes(b"\x1f\x8b")
     new.write_text('{"did": "half"}\n')
     found, place = unread(file, place)
     assert ([each["did"] for each in found], place) == (["half"], Place("half", 16))

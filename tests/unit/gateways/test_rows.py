@@ -73,8 +73,9 @@ def test_a_dispatcher_row_of_kamailio() -> None:
     entry = one("dispatcher", KAMAILIO)
     assert entry[:6] == ("media1", "sip:192.0.2.61", True, 50, -12, 30)
     assert entry.socket == "192.0.2.1:5060"
-    attrs = "weight=50;rweight=20;cc=1"
-    assert one("dispatcher", {**KAMAILIO, "attrs": attrs}).weight == 20
+    attrs = "weight=50;rweight=20;cc=1;duid=a=b"
+    entry = one("dispatcher", {**KAMAILIO, "attrs": attrs})
+    assert (entry.weight, entry.name) == (20, "a=b")
     assert [one("dispatcher", {**KAMAILIO, "flags": flags}).enabled for flags in (1, 4, 8)] == [
         False,
         False,
@@ -160,7 +161,7 @@ def test_a_gateway_that_opensips_was_asking_is_not_switched_off() -> None:
 
 
 def test_a_load_balancer_row_carries_what_its_scarcest_resource_does() -> None:
-    said = {"resource": "transc=30;pstn=32;", "number": 3, "probing": ASKED_ALWAYS}
+    said = {"resource": "transc= 30; ;pstn=32;", "number": 3, "probing": ASKED_ALWAYS}
     row = {"id": 3, "group_id": 2, "dst_uri": "sip:192.0.2.5", "resources": said["resource"]}
     assert one("load_balancer", row) == GatewayEntry("lb3", "sip:192.0.2.5", calls=30, **said)
 
@@ -173,6 +174,7 @@ def test_a_load_balancer_row_carries_what_its_scarcest_resource_does() -> None:
         ("dispatcher", {**OPENSIPS, "weight": "many"}, "many"),
         ("load_balancer", {"id": 7, "dst_uri": "sip:a", "resources": "a=fs://b"}, "FreeSWITCH"),
         ("load_balancer", {"id": 7, "dst_uri": "sip:a", "resources": "pstn"}, "pstn"),
+        ("load_balancer", {"id": 7, "dst_uri": "sip:a", "resources": ""}, "name no capacity"),
         ("load_balancer", {"id": 7, "dst_uri": "sip:a", "resources": "pstn=0"}, "pstn=0"),
         *(
             ("dr_gateways", {**GATEWAY, "id": 7, "gwid": name}, "no name")
@@ -309,9 +311,10 @@ def test_a_prefix_with_a_plus_is_longer_than_the_same_without() -> None:
 
 def test_each_time_holds_or_not() -> None:
     times = [{"prefix": f"{n}", "gwlist": "gw1", "timerec": f"203{n}0101T000000"} for n in range(3)]
+    times.insert(2, {**times[1], "prefix": "3"})
     found = router(times)
     found.book.set_holds(1, False)
-    assert [way(found, f"{n}") for n in range(3)] == [["gw1"], [], ["gw1"]]
+    assert [way(found, f"{n}") for n in range(4)] == [["gw1"], [], ["gw1"], []]
 
 
 def test_a_carrier_is_a_list_of_gateways() -> None:
@@ -328,7 +331,7 @@ def test_a_list_loses_only_the_gateways_that_have_gone() -> None:
     reader = Reader()
     carriers = [{"id": 4, "carrierid": "c1", "gwlist": "gw9, gw2"}]
     found = reader.carriers(carriers, {"gw1", "gw2"})
-    assert found["c1"].listed == [("gw2", 1)]
+    assert (found["c1"].listed, found["c1"].order) == ([("gw2", 1)], "N")
     rows = [
         {"ruleid": 5, "groupid": "0,", "prefix": "1", "gwlist": "gw9=5,gw1=3,#c2,#c1"},
         {"ruleid": 6, "groupid": " 0 ; 3000000000", "prefix": "1", "gwlist": "gw2", "priority": 7},
@@ -391,7 +394,8 @@ def test_an_account_of_registrant_has_all_that_its_row_says() -> None:
     ((entry,),) = reader.groups("registrant", [row, wrong, cut]).values()
     assert [mistake.row for mistake in reader.mistakes] == [5, 6]
     usual = one("registrant", row | {"expiry": None, "proxy": None})
-    assert (usual.register, usual.uri) == (3_600, row["registrar"])
+    assert (usual.register, usual.uri, usual.number) == (3_600, row["registrar"], 4)
+    assert one("registrant", row | {"cluster_shtag": "vip"}).tag == "vip"
     assert (entry.uri, entry.registrar, entry.tag) == (row["proxy"], row["registrar"], "vip")
     assert entry.later == {
         "contact_params": ";reg-id=1",

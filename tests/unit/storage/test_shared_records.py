@@ -251,6 +251,7 @@ def test_who_knows_all_phones_looks_through_another_store_beside_the_work(make_n
     node.mirror.compare()
     assert not node.mirror.look_on()
     node.mirror.set_aside()
+    assert not node.mirror.current
     node.mirror.compare()
     assert node.mirror.current
     assert node.mirror.look_on()

@@ -138,7 +138,11 @@ def used_by_opensips(folder: Path) -> str:
         ("storage", {"use_domain": False}, "3 contacts have a domain: [storage] use_domain = true"),
         ("registrar", {"max_contacts": 2}, "a user has 3 contacts: [registrar] max_contacts = 3"),
         ("registrar", {"short_expires": "refuse"}, "2 phones register for less than 50 s and get"),
-        ("dialog", {"db_mode": "none"}, "1 calls are up, and end unseen: [dialog] enabled = true"),
+        (
+            "dialog",
+            {"db_mode": "none", "profiles": ()},
+            "1 calls are up, and end unseen: [dialog] enabled = true",
+        ),
         (
             "dialog",
             {"hash_size": 1_024},

@@ -121,6 +121,7 @@ def test_old_books_are_thrown_away_and_the_last_outlives_a_restart(child, databa
 def test_the_book_before_one_that_was_never_finished_holds(child, database):
     GatewayTables(child, [database])._load(described_in(child.config))
     (child.config.node.runtime_dir / "gateways-2.book").write_bytes(bytes(8_192))
+    (child.config.node.runtime_dir / "gateways-copy.book").touch()
     child.tables.gateways.publish(0)
     successor = GatewayTables(child, [database])
     assert child.tables.gateways.generation == 1
@@ -140,12 +141,13 @@ def test_another_database_is_read_where_the_first_cannot_be(child, database, tmp
     tables._databases = [database, Database(database.url, child.log)]
     tables._load(described_in(child.config))
     assert child.tables.gateways.generation == 2, "nor does one that is out of use hide the next"
-    assert sum("gateways not read" in line for line in lines) == 1
+    assert sum('gateways not read reason="no such table' in line for line in lines) == 1
 
 
 def test_whoever_looks_finds_what_was_read_last(child, database):
     own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
-    child.config = offered(child, {**child.config.gateways, "own": own}).config
+    child.config = offered(child, {"own": own, **child.config.gateways}).config
+    insert(database, "INSERT INTO dr_groups (username, domain, groupid) VALUES ('bob', 'a', 2)")
     source, found = GatewaySource(child.config.node.runtime_dir, child.tables.gateways), []
     for gateway in "bc":
         GatewayTables(child, [database])._load(described_in(child.config))
@@ -153,7 +155,7 @@ def test_whoever_looks_finds_what_was_read_last(child, database):
         router = gateways_from(source, child.tables.gateways).router
         found.append([each.name for each in router.routes("4940", 0, random.random).members])
         insert(database, f"UPDATE dr_rules SET gwlist = 'a,{gateway}' WHERE groupid = '0'")
-    assert found == [["b"], ["a", "b"]]
+    assert (found, router.group_of("bob", "a")) == ([["b"], ["a", "b"]], 2)
 
 
 def test_a_reload_waits_for_tables_that_it_adds_but_not_for_ever(child, database):
@@ -192,6 +194,13 @@ def test_a_reload_waits_for_media_engines_that_it_adds(child, database):
     source = GatewaySource(child.config.node.runtime_dir, child.tables.gateways)
     source.look({})
     assert source.read["engines"] == []
+
+
+def test_others_see_while_the_tables_are_being_read(child, database):
+    tables, table, seen = GatewayTables(child, [database]), child.tables.gateways, []
+    tables._load = lambda _: seen.append(table.is_being_read)
+    tables.look(0.0), wait_for(tables)
+    assert (seen, table.is_being_read) == ([True], False)
 
 
 def test_a_socket_that_may_mean_two_listeners_means_none():

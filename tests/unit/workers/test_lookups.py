@@ -133,6 +133,7 @@ def test_it_lives_unpacks_nothing_and_ends_without_waiting_for_a_web_server(play
         serving = asyncio.create_task(asker.serve())
         while len(beats) < 2 or asker.tasks:
             await asyncio.sleep(0)
+        assert asker.session.connector.limit == 2 + 3, "no look-up waits for a push"
         asker.tasks.add(endless := asyncio.create_task(asyncio.Event().wait()))
         os.eventfd_write(stop, 1)
         assert (await serving, endless.cancelled()) == (0, True)
@@ -214,4 +215,4 @@ def test_each_service_that_fails_is_named_once_a_minute(play, lines):
 
     play(ask)
     assert told == [0, 0, 0, 1, 1, 2, 3]
-    assert any("push failed service=apns code=403" in line for line in lines)
+    assert any("push failed service=apns code=403 reason=" in line for line in lines)

@@ -96,7 +96,7 @@ def test_what_is_still_away_is_tried_again_later_and_says_why(tmp_path):
     for failures in (1, 2):
         database.give_up("first")
         database.breaker.try_again()
-        assert not database.is_well()
+        assert (database.last_error, database.is_well()) == ("first", False)
         wait_for(lambda: database._probe is None)
         assert (database.breaker.failures, database.last_error) == (
             2 * failures,
@@ -169,6 +169,11 @@ def test_what_went_wrong_by_chance_is_done_again(errors, asks, tries, repeated, 
     assert (len(done), database.repeated) == (tries, repeated)
     assert bool(database.breaker.failures) == (outcome is Unavailable)
     database.close()
+
+
+def test_after_two_seconds_nothing_is_done_again(monkeypatch):
+    monkeypatch.setattr(database_module, "REPEAT_S", -1.0)
+    test_what_went_wrong_by_chance_is_done_again([DEADLOCK], False, 1, 0, Unavailable)
 
 
 def lose_connection(_: Any) -> None:

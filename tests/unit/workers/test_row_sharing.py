@@ -94,6 +94,7 @@ def test_a_removal_is_told_to_whoever_was_away_for_weeks(child, tmp_path):
         database.execute("DELETE FROM subscriber")
     one = Side(child, tmp_path, 1)
     talk(one, other)
+    assert not in_database(other, "SELECT * FROM subscriber")
     found = []
     for days in (0, 80, 100):
         one.thread._rows.load(wall_ms() + days * 86_400_000)
@@ -108,6 +109,8 @@ def test_who_shares_other_tables_is_named_once_and_heard_once_it_shares_the_same
 ):
     one, stranger = Side(child, tmp_path, 1), Side(child, tmp_path, 2, "subscriber")
     add_user(stranger.url, "alice", "example.com", "example.com", "secret")
+    talk(one, stranger)
+    stranger.thread._tell_at = 0.0
     talk(one, stranger)
     assert one.changes == []
     assert sum("node shares other tables" in line for line in lines) == 2, "each says it"
@@ -213,7 +216,10 @@ def test_what_cannot_be_shared_keeps_no_other_row_out(child, tmp_path, lines):
         "('a.example', ''), ('bad', ''), ('long', printf('%.*c', 131072, 'x')), ('z.example', '')"
     )
     in_database(one, f"INSERT INTO domain (domain, attrs) VALUES {rows}")
-    talk(one, other), talk(one, other)
+    talk(one, other)
+    other.thread._futile.clear()  # as a minute later
+    one.thread._tell_at = 0.0
+    talk(one, other)
     found = in_database(other, "SELECT domain FROM domain ORDER BY domain")
     assert found == [("a.example",), ("z.example",)]
     told = [line.partition(": row not shared table=")[2][:7] for line in lines]

@@ -241,7 +241,7 @@ def test_phones_and_calls_wait_for_no_database_of_the_other_kind(storage, monkey
     assert [*store.server.serving.documents] == [b"a@example.com"] * has_phones
     assert storage.users("dialog", "callid", 1) == (set() if has_phones else {"call-1"})
     assert storage.status["loaded"], "no worker waits longer to begin"
-    assert storage.status["away"]
+    assert (storage.status["away"], len(storage.status["databases"])) == (True, 2)
     assert storage.process.idle_s == 0.1, "so soon it knows who registers at other servers"
     assert (child.tables.slots.total(ids.CDB_TOTAL_QUERIES) > 0) == has_phones
     storage.process.stores.databases.clear()
@@ -299,6 +299,8 @@ def test_who_comes_back_has_all_that_it_missed(storage, settings, second):
     assert len(read) == (2 if settings["policy"] == "round-robin" else 1)
     written = {str(stores.transaction(lambda each: each.execute(which).all())) for _ in range(4)}
     assert len(written) == 1
+    stores.databases[1].breaker.allowed = False
+    assert {str(stores.fetch(which)) for _ in range(2)} == written, "whoever's turn it is"
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
@@ -601,7 +603,7 @@ def test_users_of_one_name_are_found_apart_in_the_database(storage):
     again = register("alice", 5071, 2, domain="example.com")
     storage.ask(Kind.REGISTER, again, here, b"udp:127.0.0.1:5060")
     assert storage.users(column="attr") == {"x", None}, "OpenSIPS finds what it has put there"
-    assert storage.ask(Kind.LOOKUP, b"bob@example.com") == []
+    assert storage.parts(Kind.LOOKUP, b"bob@example.com") == [Part(0, Status.ANSWERED, False, [])]
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
@@ -771,7 +773,7 @@ def test_each_node_writes_the_records_of_its_calls_once(child, log, lines, tmp_p
     ]
     database.transaction(lambda connection: connection.execute(text("DROP TABLE acc")))
     follow(9, "fifth")  # which is tried again half a minute later
-    assert sum("call detail records wait" in line for line in lines) == 1
+    assert sum(f"call detail records wait database={url} reason=" in each for each in lines) == 1
     database.close()
 
 
@@ -813,10 +815,10 @@ def test_each_database_follows_the_records_of_calls_at_its_own_pace(storage, tmp
     storage.turn()  # there is no file yet
     assert after(1, "12345") == ["12345", "12345"]
     assert after(1, "6") == after(1) == ["123456", "123456"]
-    storage.execute("ALTER TABLE acc RENAME TO gone")
-    assert after(1, "7") == ["123456", "1234567"]
-    storage.execute("ALTER TABLE gone RENAME TO acc")
-    assert [after(29, "8"), after(1)] == [["123456", "12345678"], ["12345678", "12345678"]]
+    storage.execute("ALTER TABLE acc RENAME TO gone", database=1)
+    assert after(1, "7") == ["1234567", "123456"]
+    storage.execute("ALTER TABLE gone RENAME TO acc", database=1)
+    assert [after(29, "8"), after(1)] == [["12345678", "123456"], ["12345678", "12345678"]]
     columns = "DISTINCT method, from_tag, to_tag, sip_code, sip_reason, setuptime, created, time"
     began, ended = (time.strftime("%F %T", time.localtime(detail[at])) for at in ("start", "end"))
     assert storage.execute(f"SELECT {columns} FROM missed_calls") == [
@@ -915,7 +917,7 @@ def test_an_operator_has_calls_loaded_or_all_rows_replaced(storage):
     flushes = storage.status["flushes"]
     storage.ask(Kind.RESTORE_DIALOGS)
     assert storage.users("dialog", "callid || caller_sock") == {"theirs-1udp:127.0.0.1:5060"}
-    assert storage.status["flushes"] == flushes + 1
+    assert (flushes, storage.status["flushes"]) == (2, 3)
 
 
 @pytest.mark.parametrize("settings", [{"calls": "delayed"}])

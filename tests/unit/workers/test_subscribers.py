@@ -84,7 +84,8 @@ def test_whose_user_it_is(user: str, found: tuple[str, str]) -> None:
 
 def test_who_can_have_which_password(url: str) -> None:
     setup.create(url)
-    for user in ("", "@example.com", 'a"b', "a\\b", "a b", "a\x7fb", "a" * (AOR_BYTES + 1)):
+    odd = ('a"b', "a\\b", "a b", "a\x7fb", "a@b c", "a@b\x7fc")
+    for user in ("", "@example.com", "a@", *odd, "a" * (AOR_BYTES + 1)):
         with pytest.raises(SipherdError, match=r"is no user|no phone could send"):
             parse_user(user, ("example.com",))
     assert parse_user("a" * AOR_BYTES, ("example.com",)) == ("a" * AOR_BYTES, "example.com")
@@ -138,4 +139,5 @@ def test_a_domain_is_the_same_however_it_is_written(url: str, written: str) -> N
                 assert len(connection.execute(query).all()) == count
     assert add_user(url, "bob", "example.com", "x", "new") == "bob@example.com has a new password"
     assert users(url) == ["bob@example.com"]
+    change(url, "DROP TABLE uri")  # not every database has it
     assert remove_user(url, "bob", "example.com")

@@ -159,6 +159,16 @@ def test_who_is_away_or_silent_is_left_alone_for_a_second(child, outbox, monkeyp
     assert counted(child, WEBHOOK_FAILURES) == 1
 
 
+def test_it_does_not_rest_between_two_batches(child, outbox, monkeypatch):
+    add(outbox, range(3))
+    sender = Webhook(child)
+    sender.most, sender.send = 1, lambda *_: asyncio.sleep(0, 200)
+    monkeypatch.setattr(webhook, "LOOK_S", None)  # so that its first rest is its end
+    with pytest.raises(TypeError):
+        asyncio.run(sender.serve())
+    assert outbox.backlog == 0
+
+
 def test_what_found_no_room_is_counted(child, outbox, receiver, send, lines):
     add(outbox, range(9_000), b'{"type":"%b"}' % (b"x" * 200))
     waiting = [each.number for each in outbox.waiting(9_000)]
