@@ -11,7 +11,7 @@ from proxy.gateways.gateway import GatewayEntry
 from proxy.sip.header_ids import RECORD_ROUTE
 from tests.unit.gateways.test_logins import by_callee
 from tests.unit.routing.bench import with_policy
-from workers.gateways import Group, groups_of
+from workers.gateways import Group, entry_of, groups_of
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
 from workers.testing.policy_kit import PolicyKit
 
@@ -121,8 +121,15 @@ def test_who_has_a_login_of_its_own_in_a_table_keeps_it_beside_our_name() -> Non
     named = {"members": {"gw": {"uri": "sip:192.0.2.51", "our_name": NAME}}}
     sets = {"a": GatewaySetSettings(table="dr_gateways"), "b": GatewaySetSettings(**named)}
     own = GatewayEntry("gw", "sip:192.0.2.51", username="own")
-    (found,) = groups_of(sets, {"groups": {"a": {"0": [own.row]}}})["a"].members
-    assert found == own._replace(our_name=NAME)
+    second = GatewayEntry("second", "sip:192.0.2.52", priority=0)
+    found = groups_of(sets, {"groups": {"a": {"0": [own.row, second.row]}}})["a"].members
+    assert found == [own._replace(our_name=NAME), second]
+
+
+def test_an_account_at_another_port_is_registered_there():
+    said = {"uri": "sip:192.0.2.51", "aor": "sips:us@carrier.example:5071;x", "our_name": NAME}
+    entry = entry_of("gw", GatewaySettings.model_validate(said))
+    assert (entry.registrar, entry.contact) == ("sips:carrier.example:5071", f"sip:us@{NAME}")
 
 
 @pytest.mark.parametrize(

@@ -147,6 +147,8 @@ def test_the_clock_of_this_machine_holds_in_summer_and_winter(month, monkeypatch
         ("20260101T000000|||YEARLY|||-9MO||||12", "no month has a -9MO"),
         ("20260101T000000|||YEARLY|||54MO", "no year has a 54MO"),
         ("(20260101T000000", "left open"),
+        ("(20260101T000000(", "left open"),
+        ("20260101T000000||PT", "is no duration"),
         ("20260101T000000)", "left over"),
         ("20260101T000000&", "ends too early"),
         ("|||P1D", "no dtstart"),

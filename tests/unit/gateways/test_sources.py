@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import random
+import time
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet
+from proxy.gateways.route_book import RouteBook
 from proxy.gateways.sources import GatewaySources
 from proxy.routing.gateway_addresses import GatewayAddresses
 from proxy.routing.next_hop.dns_cache import FULL, NO_SUCH_HOST, SILENT
 from proxy.routing.next_hop.locate import Located
 from proxy.shm.gateway_table import GatewayTable
 from tests.unit.routing.bench import world
-from workers.gateways import GatewaySource, gateways_from
+from workers.gateways import GatewaySource, book_file, gateways_from, router_from
 from workers.settings.gateways import GatewaySetSettings
 from workers.testing.fake_worker import address
 
@@ -63,8 +67,15 @@ class Node:
 def test_a_full_table_costs_nobody_but_who_has_no_room(tmp_path):
     node = Node(tmp_path)
     node.table = GatewayTable.create(None, 1)
+    node.table.claim(b"south", int(time.time()))
     node.reload()
-    assert [each.name for each in node.worker.gateways.sets["carriers"].members] == ["north"]
+    assert [each.name for each in node.worker.gateways.sets["carriers"].members] == ["south"]
+    carriers = {name: [name == "on", False, "", [["south", 1]]] for name in ("on", "off")}
+    rule = {name: b'[[1, 0, -1, "N", [["#%b", 1]]]]' % name.encode() for name in carriers}
+    book = RouteBook.write(None, {(0, b"1"): rule["on"], (0, b"2"): rule["off"]}, 0, b"")
+    members = node.worker.gateways.sets["carriers"].members
+    router = router_from(book, {"carriers": carriers, "users": {}}, members, node.table)
+    assert [bool(router.routes(number, 0, random.random)) for number in "12"] == [True, False]
 
 
 def test_an_address_that_has_left_a_name_is_trusted_no_longer(tmp_path):
@@ -150,3 +161,13 @@ def test_a_reload_that_leaves_the_gateways_keeps_what_was_made_of_them():
     assert look(["north", "south"])
     assert not look(["north", "south"])
     assert look(["south", "north"]), "the order decides who is first"
+
+
+def test_each_book_is_new_once_and_only_when_it_can_be_read(tmp_path):
+    table = SimpleNamespace(generation=0)
+    source = GatewaySource(tmp_path, table)
+    assert source.look(SETS)
+    table.generation = 1
+    assert not source.look(SETS)
+    RouteBook.write(str(book_file(tmp_path, 1)), {}, 0, b"{}")
+    assert [source.look(SETS) for _ in range(2)] == [True, False]

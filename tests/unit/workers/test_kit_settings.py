@@ -120,7 +120,7 @@ def test_a_call_by_tcp_to_a_gateway_by_tcp(kit):
         "INVITE", "sip:1@office.example", source="192.0.2.1:40000;transport=tcp"
     )
     assert office.log[0].startswith("tcp ")
-    assert trying.to.reach == b"192.0.2.1:40000;transport=tcp"
+    assert (trying.to.reach, trying.listener) == (b"192.0.2.1:40000;transport=tcp", invite.listener)
     assert invite.to.reach == b"192.0.2.50:5060;transport=tcp"
     assert invite.header("Via").startswith("SIP/2.0/TCP 203.0.113.5:5060;")
     assert office.answer(invite, 486)[-1].line.startswith("486")
@@ -190,6 +190,7 @@ def test_a_phone_that_sleeps_gets_a_push(kit):
     office.advance(1.5)
     ((url, body),) = office.web.asked
     assert (url, json.loads(body)["prid"]) == (PUSH_URL, "00fc")
+    assert office.count("sipherd:pushes_refused") == 0
 
 
 def test_tables_bans_and_the_database_have_the_limits_of_a_server(kit):
