@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
 import json
 import os
 from collections.abc import Awaitable, Callable
@@ -47,7 +48,8 @@ def play(child: Any) -> Play:
         if request.path == "/plain":
             said = (request.headers["User-Agent"], request.headers["Accept-Encoding"])
             status = 200 if said == ("sipherd", "identity") else 400
-            return web.Response(status=status, body=b"x", headers={"Content-Encoding": "gzip"})
+            packed = gzip.compress(bytes(999))
+            return web.Response(status=status, body=packed, headers={"Content-Encoding": "gzip"})
         if request.path == "/posted":
             is_ours = (request.method, request.content_type) == ("POST", "text/x")
             return web.Response(status=201 if is_ours else 400)
