@@ -1,0 +1,182 @@
+"""How a program begins: anew, as a trial, in the place of another, or with what it is given back.
+
+It changes the process that it is, so each test has one of its own.
+"""
+
+from __future__ import annotations
+
+import base64
+import errno
+import gc
+import os
+import signal
+import sys
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import chain
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from proxy.errors import SipherdError
+from tests.shm.shm_family import run
+from tests.unit.workers.test_released_server import RECORDED, Running
+from workers import priority, start
+from workers.child import ChildSpec
+from workers.plain_sources import PURE
+from workers.revision import ConfigRevision
+from workers.settings.sections import Config
+from workers.supervisor import signals, upgrade_state
+from workers.supervisor.slots import Exit
+from workers.supervisor.system import RealSystem
+from workers.supervisor.upgrade_environment import TRIAL, VARIABLE
+from workers.version import VERSION
+
+ANSWERS = "async def on_request(request): request.reply(404)\n"
+
+
+@pytest.fixture(scope="module")
+def before(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
+    folder = tmp_path_factory.mktemp("before") / "run"
+    found = Running(max(RECORDED.glob("running-*.tar.xz")), folder)
+    yield found
+    found.close()
+
+
+def hand(before: Running, /, **otherwise: Any) -> list[ChildSpec]:
+    """Leave its state to this process; the kinds of children that it has."""
+    state = before.state.model_copy(update={"pid": os.getpid(), **otherwise})
+    os.environ[VARIABLE] = str(upgrade_state.write(state))
+    for fd in chain(*state.descriptors().values()):
+        os.set_inheritable(fd, True)
+    return [ChildSpec(role, lambda child: 0) for role in {each.role for each in state.children}]
+
+
+def test_a_trial_refuses_whatever_a_start_would_and_leaves_nothing(before, tmp_path, capfd):
+    file, left = tmp_path / "policy.py", before.folder / ".trial"
+    routing = before.config.routing.model_copy(update={"script": file})
+    config = before.config.model_copy(update={"routing": routing})
+
+    def trial(policy: str, kinds: Callable[[list[ChildSpec]], list[ChildSpec]] = list) -> None:
+        file.write_text(policy)
+        os.environ[TRIAL] = "1"
+        try:
+            assert start.serve(config, kinds(hand(before, pid=os.getppid()))) == 0
+        except (SipherdError, ImportError) as error:
+            print(error, flush=True)
+
+    def said(*given: Any) -> str:
+        assert run(partial(trial, *given)) == 0
+        assert sorted(before.folder.iterdir()) == files
+        return capfd.readouterr().out
+
+    files = sorted(before.folder.iterdir())
+    (left / "of one that was killed").mkdir(parents=True)
+    assert said(ANSWERS) == f'{{"version":"{VERSION}"}}\n'
+    assert "nobody awaits" in said("async def on_request(request): request.authorize()")
+    assert "self_test" in said(ANSWERS + "def self_test(): 1 / 0")
+    assert "has no process called" in said(ANSWERS, lambda kinds: kinds[1:])
+    assert "workers.none" in said(ANSWERS, lambda kinds: [*kinds, ChildSpec("a", "workers.none")])
+
+
+@pytest.mark.parametrize("reload_asked", [False, True])
+def test_who_takes_over_has_it_all_to_himself_and_hears_his_children(before, reload_asked, capfd):
+    def supervise(children: Any, resources: Any, system: RealSystem) -> Any:
+        assert (VARIABLE in os.environ, os.get_inheritable(resources.lock_fd)) == (False, False)
+        assert (gc.isenabled(), gc.get_freeze_count() > 0, steps) == (True, True, ["ahead"])
+        found: deque[int] = deque()
+        os.write(resources.log_output.pipe.ends[1], b"a line of a child\n")
+        system.wait(0, found)
+        assert list(found) == [signal.SIGHUP] * reload_asked
+        os.write(resources.ready[1], bytes(4))
+        signal.alarm(60)
+        system.wait(None, found)  # who is up wakes it
+        return SimpleNamespace(run=lambda: 7)
+
+    def take_over() -> None:
+        start.Supervisor, priority.raise_priority = supervise, lambda: steps.append("ahead")
+        gc.unfreeze(), gc.disable()
+        assert start.serve(before.config, hand(before, reload_asked=reload_asked)) == 7
+
+    steps: list[str] = []
+    assert run(take_over) == 0
+    said = capfd.readouterr().err
+    assert f"took over version={VERSION} children={len(before.state.children)}\n" in said
+    assert "a line of a child\n" in said
+
+
+def test_who_cannot_take_over_gives_back_the_service_manager_too(before, tmp_path):
+    def become(program: str, arguments: list[str], variables: dict[str, str]) -> None:
+        back = upgrade_state.read(variables)
+        assert (program, variables["NOTIFY_SOCKET"]) == (back.own.command.executable, manager)
+        assert back.failed.startswith(f"version {VERSION}: this version has no process called")
+        sys.exit()
+
+    def take_over() -> None:
+        os.execve, os.environ["NOTIFY_SOCKET"] = become, manager
+        with pytest.raises(SystemExit):
+            start.serve(before.config, hand(before)[1:])
+        with pytest.raises(SipherdError, match="no program to go on: this version has no process"):
+            start.serve(before.config, hand(before, before=None)[1:])
+
+    manager = str(tmp_path / "notify")
+    assert run(take_over) == 0
+
+
+def test_who_is_given_everything_back_goes_by_what_he_had_whatever_the_file_says(before):
+    def go_on() -> None:
+        edition = base64.b64encode(ConfigRevision(before.config, b"").encoded()).decode()
+        hand(before, before=None, own=before.state.before.model_copy(update={"edition": edition}))
+        start.start = lambda config: config
+        assert start.run(before.config.path) == before.config
+
+    before.config.path.write_text("[of a later version]")
+    assert run(go_on) == 0
+
+
+@pytest.mark.parametrize("by", ["nobody", "the file", "the environment", "being compiled"])
+def test_plain_sources_serve_only_where_that_is_wanted(by, monkeypatch):
+    monkeypatch.setattr(start, "is_compiled", lambda: by == "being compiled")
+    monkeypatch.setattr(start, "serve", lambda config, specs: 0)
+    monkeypatch.setattr(os, "environ", {PURE: "1"} if by == "the environment" else {})
+    config = Config.model_validate({"workers": {"pure": by == "the file"}})
+    if by == "nobody":
+        with pytest.raises(SipherdError, match="compiled modules are missing"):
+            start.start(config)
+    else:
+        assert start.start(config) == 0
+
+
+def test_what_the_system_refuses_is_a_sentence(config):
+    def refuse(*_: object) -> None:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    def begin() -> None:
+        start.LogOutput.open = refuse
+        with pytest.raises(SipherdError, match=r"^the system refuses: Too many open files\.$"):
+            start.serve(config, [])
+
+    assert run(begin) == 0
+
+
+def test_all_children_that_have_ended_are_told_of_once_and_how(capfd):
+    def supervise() -> None:
+        system, ended = RealSystem(signals.SupervisorWait()), deque[Exit]()
+        children = (lambda: 4, lambda: 1 // 0, lambda: time.sleep(60), lambda: time.sleep(60))
+        *pids, staying = map(system.fork, children)
+        system.kill(pids[2], signal.SIGKILL)
+        for pid in pids:
+            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+        system.reap(ended)
+        assert set(ended) == {Exit(pids[0], 4), Exit(pids[1], 1), Exit(pids[2], None, 9)}
+        system.kill(pids[0], 0)  # who is gone
+        system.kill(staying, signal.SIGKILL)
+        os.waitpid(staying, 0)
+        system.reap(ended)
+        assert len(ended) == 3
+
+    assert run(supervise) == 0
+    assert "ZeroDivisionError" in capfd.readouterr().err
