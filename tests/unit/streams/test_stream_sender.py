@@ -3,16 +3,24 @@
 from __future__ import annotations
 
 import os
+import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from proxy.constants import STREAM_LISTENERS, TCP, WS
+from proxy.shm import layout
 from proxy.shm.flows import NOBODY, OPEN, Flows, FlowTable
+from proxy.shm.history import Event, EventKind
 from proxy.sip.address import Address, address_by, address_of
 from proxy.transaction.layer import Outgoing
 from tests.scenarios.world import World
+from tests.shm.shm_family import spawn, wait
+from tests.unit.streams.loop_harness import Workers
 from tests.unit.workers.test_event_loop import Caller
+from tests.unit.workers.test_logs import log
 from workers.mailbox import Mailbox
 from workers.udp.stream_sender import StreamSender, request_unsent
 
@@ -107,6 +115,32 @@ def test_a_full_ring_is_a_failure_and_who_sleeps_is_woken() -> None:
     assert os.eventfd_read(sending.mailbox.eventfd) == 1
     assert len(failed) + len(sending.mailbox.inbox.pop(9)) == 9
     assert failed
+
+
+@pytest.mark.parametrize("way", ["to a connection", "from a connection", "into the history"])
+def test_what_nobody_sends_again_waits_for_a_ring_that_is_busy(way: str, monkeypatch) -> None:
+    def hold() -> None:
+        ring.arena.lock(layout.HEADER_BYTES)
+        os.write(holds, b".")
+        time.sleep(0.03)  # it has to wait for a processor
+        ring.arena.unlock(layout.HEADER_BYTES)
+
+    monkeypatch.setattr("proxy.shm.inbox.LONG_WAIT_NS", 30_000_000_000)
+    sending, workers, history, lost = Sending(TCP), Workers(), log([]), []
+    ring = sending.mailbox.inbox if way == "to a connection" else workers.inbox
+    history.keep_by(ring, lambda: lost.append(way))
+    held, holds = os.pipe()
+    other = spawn(hold)
+    os.read(held, 1)
+    if way == "to a connection":
+        sending.sender.take([(REQUEST, sending.address, STREAM_LISTENERS, None)], lost)
+    elif way == "from a connection":
+        workers.delivery.pass_on(1, STREAM_LISTENERS, sending.address, 0, REQUEST)
+    else:
+        history.keep(Event(EventKind.REGISTERED, 1, b"alice@example.com"))
+    assert (wait(other), len(ring.pop(9)), lost) == (0, 1, [])
+    for fd in (held, holds, workers.eventfd):
+        os.close(fd)
 
 
 def test_who_asked_hears_that_the_request_has_reached_nobody(tmp_path: Path) -> None:

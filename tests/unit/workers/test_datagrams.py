@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import random
+import select
 import socket
 import time
 from collections import defaultdict
@@ -142,6 +144,25 @@ def test_what_the_kernel_refuses_is_told_and_the_rest_arrives(ours, peers):
     ours.send([*good[:10], bad, *good[10:]], failed)
     assert failed == [bad]
     assert sorted(arrived(peers[0], 20)) == sorted(entry[0] for entry in good)
+
+
+def test_a_full_send_buffer_is_waited_for_and_then_given_up(peers):
+    """That of UDP never fills on loopback; a connection that nobody takes has no room either."""
+    from workers.udp.datagrams import DatagramSocket
+
+    with (
+        socket.create_server(("127.0.0.1", 0), backlog=0) as deaf,
+        socket.create_connection(deaf.getsockname()),
+        socket.socket() as full,
+    ):
+        select.select([deaf], [], [], 20)
+        full.setblocking(False)
+        full.connect_ex(deaf.getsockname())
+        ours, began, failed = DatagramSocket(full.fileno(), 0), time.monotonic(), []
+        outbox = [(datagram(1, 1, 200), to(peers[0]), 0, None)]
+        ours.send(outbox, failed)
+        assert time.monotonic() - began >= 0.019
+        assert (failed, ours.refusal) == (outbox, errno.EAGAIN)
 
 
 @pytest.mark.compiled
