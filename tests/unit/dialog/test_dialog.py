@@ -51,6 +51,7 @@ from proxy.errors import Dispatched, ProfileUnknown, TableFull
 from proxy.limits import counters as ids
 from proxy.routing.dialogs.call_tracker import silence
 from proxy.shm.dialog_table import DialogTable
+from proxy.shm.layout import HEADER_BYTES, LINE
 from proxy.shm.named_values import listed
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
@@ -722,6 +723,13 @@ def test_numbers_rise_but_for_an_ack(hands, method, number, tags, found):
     assert validate(hands.one.find(request), request, target, []) == found
 
 
+def test_a_side_that_has_named_no_target_may_be_asked_anywhere(hands):
+    dialog = hands.one.create(invite(contact=b"*"), b"s:1")
+    dialog.answered(response(200), b"s:2", b"192.0.2.2:5060")
+    request = within(b"INFO", 1, b"b", b"a")
+    assert validate(hands.one.find(request), request, TARGET, []) == Validity.VALID
+
+
 def test_variables_are_bounded(hands):
     dialog = hands.create()
     assert not dialog.set_variable(b"a", b"x" * 4_096)
@@ -795,6 +803,25 @@ def test_a_profile_without_room_is_counted_apart_from_one_that_is_full(hands):
     assert not dialog.join(b"all", b"", 0)
     counted = ("sipherd:profile_refusals", "sipherd:profiles_full")
     assert [hands.count(name) for name in counted] == [1, 1]
+
+
+def test_a_profile_that_is_locked_lets_nobody_in_and_is_left_by_the_sweep(hands):
+    first, second, members = hands.confirmed(), hands.confirmed(2), hands.members
+    sweep, store = Sweep(hands.other), hands.other.store
+    assert first.join(b"all", b"", 0)
+    assert first.join(b"caller", b"alice", 0)
+    stripe_at = HEADER_BYTES + (members.hash_of(b"all\0") & 255) * LINE
+    members.arena.lock(stripe_at)
+    assert (second.join(b"all", b"", 5), second.profiles()) == (False, [])
+    assert first.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    assert [members.size(key, 0) for key in (b"all\0", b"caller\0alice")] == [1, 0]
+    store.set_time(WALL_MS + 5_000)
+    assert sweep.sweep_profiles() == 0
+    counted = ("lock_timeouts", "profile_refusals", "profiles_full", "dialog_commits_refused")
+    assert [hands.count("sipherd:" + name) for name in counted] == [3, 0, 0, 0]
+    members.arena.unlock(stripe_at)
+    assert sum(sweep.sweep_profiles() for _ in range(20)) == 1
+    assert members.size(b"all\0", 0) == 0
 
 
 def test_a_dialog_that_comes_back_joins_again(hands):

@@ -257,7 +257,8 @@ def test_nodes_that_hear_each_other_agree(calls):
 
 
 def test_an_ack_is_not_forgotten():
-    waits = body(version=9, state=3, callees=[talking(DialogState.CONFIRMED_NA)])
+    second = replace(talking(DialogState.CONFIRMED_NA), tag=b"x")
+    waits = body(version=9, state=3, callees=[talking(DialogState.CONFIRMED_NA), second])
     both = FORM.merge(waits, body(version=2, callees=[talking()]))
     found = decode(KEY, both)
     assert (found.state, found.callees[0].state) == (DialogState.CONFIRMED, DialogState.CONFIRMED)
@@ -267,7 +268,7 @@ def test_an_ack_is_not_forgotten():
 def test_a_bye_that_overtakes_the_answer_is_not_forgotten(known):
     """The node that hears of the answer last has the higher version, by a clock that leads."""
     over = {"ended_ms": HUNG_UP, "end_reason": EndReason.DOWNSTREAM_BYE}
-    hung_up = Leg(b"to", state=DialogState.EARLY, flags=at.LEG_HAS_BYE, **over)
+    hung_up = Leg(b"to", state=DialogState.EARLY, flags=at.LEG_HAS_BYE, caller_cseq=7, **over)
     ringing = {"state": DialogState.EARLY, "answered_ms": 0}
     both = FORM.merge(
         body(version=9, callees=known, **ringing),
@@ -278,6 +279,7 @@ def test_a_bye_that_overtakes_the_answer_is_not_forgotten(known):
     assert [(leg.state, leg.flags) for leg in found.callees] == [
         (DialogState.EARLY, at.LEG_HAS_BYE)
     ]
+    assert known or found.callees[0].caller_cseq == 7
     answered = FORM.merge(both, body(version=10, callees=[talking()]))
     assert decode(KEY, answered).state == DialogState.DELETED
 

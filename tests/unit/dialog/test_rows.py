@@ -191,6 +191,25 @@ def test_all_that_a_row_of_opensips_says():
     assert again[b"count"] == again[b"uCSDP"] == b"1", "it is no number, whatever it says"
 
 
+def test_what_a_row_says_is_taken_up_to_its_bounds():
+    longest = b"v" * bounds.DIALOG_SDP_BYTES
+    row = dialog_row(up()) | {"flags": 1 << 12, "dlg_id": 2**64 - 1, "caller_cseq": "-1"}
+    row |= {"vars": b"uCSDP#1#%b|ucSDP#1#%b0|" % (longest, longest), "callee_cseq": "9" * 10}
+    found = read_row(row)
+    (leg,) = found.callees
+    assert (found.caller.sdp, leg.sdp) == (longest, b"")
+    assert (found.counter, leg.cseq, leg.caller_cseq) == (2 * at.AS_OPENSIPS - 1, 0, bounds.CSEQ)
+    assert read_row(row | {"flags": 0}).caller.sdp == b"", "nobody has kept it up to date"
+    names = [b"n" * size for size in (255, 256)]
+    row["vars"] = joined([(name, b"v") for name in names])
+    assert [*read_row(row).variables] == names[:1]
+
+
+def test_a_plain_row_has_ascii_alone():
+    row = plain_row(dialog_row(up(from_uri="sip:jörg@example.com".encode())))
+    assert row["from_uri"] == "sip:j?rg@example.com"
+
+
 def test_profiles_are_taken_up_to_their_bounds():
     pairs = [(b"n" * size, b"v") for size in (31, 32)] + [(b"n", b"v" * size) for size in (96, 97)]
     row = dialog_row(up()) | {"vars": None, "profiles": joined(pairs).decode()}
@@ -207,6 +226,7 @@ def test_profiles_are_taken_up_to_their_bounds():
         {"callid": "a\0b"},
         {"callid": "x" * 256},
         {"from_tag": ""},
+        {"to_tag": ""},
         {"to_tag": "a\nb"},
         {"from_uri": "sip:a@b\r\nEvil: 1"},
         {"caller_contact": "sip:a@b>\r\nEvil: 1"},

@@ -123,3 +123,51 @@ def test_the_calls_of_a_transfer_are_wanted_until_it_is_over(tmp_path, step):
     assert step or joints.open(key).end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     wanted = [joints.is_wanted(each, key) for each in (key, b"new", b"music", b"other")]
     assert wanted == [step == CALLING] * 3 + [False]
+
+
+class Returning(Moving):
+    """What the server sends to its own address comes in again."""
+
+    def hand_out(self, sent) -> None:
+        super().hand_out(sent)
+        for one in sent:
+            if one.to == self.world.listeners[0]:
+                self.hand_out(self.world.deliver(one.data, one.to))
+
+    def repeat(self, phone, data: bytes) -> list[str]:
+        """What a phone is asked because of an answer."""
+        return [each.method for each in self.send(phone, data)]
+
+
+def test_who_takes_a_call_that_has_died_with_its_worker_is_let_go(tmp_path):
+    """After five seconds, in which the next worker might go on with it."""
+    office = Returning(tmp_path)
+    third, carrier = office.third, office.carrier
+    ringing, answer = third.reply(180, "INVITE"), third.reply(200, "INVITE", SDP, body=THIRD)
+    office.world.start_worker()
+    office.send(carrier, carrier.in_dialog("BYE"))
+    office.send(office.second, office.second.reply(200, "BYE"))
+    for seconds in (4.9, 0.2):
+        assert office.repeat(third, answer) == []
+        office.world.wait(seconds)
+    for other in (ringing, answer.replace(b"1 INVITE", b"1 INFO")):
+        assert office.repeat(third, other) == []
+    assert office.repeat(third, answer) == ["ACK", "BYE"]
+
+
+def test_of_late_answers_in_a_joined_call_a_2xx_to_a_reinvite_gets_its_ack(tmp_path):
+    """From the next worker, and nobody is let go for it."""
+    office = Returning(tmp_path)
+    third, carrier = office.third, office.carrier
+    office.answer(third, THIRD)
+    office.answer(carrier, CARRIER)
+    office.send(office.second, office.second.reply(200, "BYE"))
+    office.world.start_worker()
+    office.world.wait(6)
+    moved = carrier.sent_before("200")
+    assert office.repeat(third, third.sent_before("200")) == []
+    for old, new in ((b" 200 ", b" 180 "), (b" 200 ", b" 300 "), (b" INVITE", b" INFO")):
+        assert office.repeat(carrier, moved.replace(old, new, 1)) == []
+    assert office.repeat(carrier, moved) == ["ACK"]
+    assert carrier.last("ACK").cseq == carrier.last("INVITE").cseq
+    assert office.world.dialog_table.gauges() == (0, 2)

@@ -241,6 +241,8 @@ def test_the_second_party_answers_the_first(tmp_path):
     assert second.last("INVITE").body.decode() == CARRIER
     names = [phone.last("INVITE").from_addr.display for phone in (first, second)]
     assert names == [b"For 101", b"For 102"]
+    office.send(first, first.sent_before("200"))  # whose ACK has to wait for an answer
+    office.turn()
     assert office.asked(first) == ["INVITE"]
     office.answer(second, THIRD)
     assert (office.asked(first), first.last("ACK").body.decode()) == (["INVITE", "ACK"], THIRD)

@@ -160,12 +160,14 @@ def test_of_two_parties_the_one_that_is_ours_pays(first):
     assert joints.open(dialog.key).record().forwarded_by == b"carol@example.com"
 
 
-@pytest.mark.parametrize(("status", "heard"), [(486, ["ACK"]), (200, ["ACK", "BYE"])])
+@pytest.mark.parametrize(
+    ("status", "heard"), [(300, ["ACK"]), (486, ["ACK"]), (200, ["ACK", "BYE"])]
+)
 def test_nobody_else_is_called_if_the_first_party_does_not_take_it(status, heard):
     """Or says nothing of its media, so that nobody could talk to it."""
     kit = Call().kit
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
-    joints = kit.world.joints
+    joints, servers = kit.world.joints, kit.world.left()[0]
     both = [Party(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
     dialog = begin_call(joints.tracker, *both, {}, (b"one", b"two"))
     joints.own.look(dialog.key)
@@ -174,7 +176,10 @@ def test_nobody_else_is_called_if_the_first_party_does_not_take_it(status, heard
     assert [each.message.method for each in sent][: len(heard)] == heard
     assert {each.to.host for each in sent} == {b"192.0.2.3"}
     assert joints.open(dialog.key).record().state == DialogState.DELETED
+    assert not joints.open(dialog.key).record().plan
     assert not joints.transfers
+    kit.advance(10)
+    assert status == 200 or kit.world.left()[0] == servers, "our own INVITE has had its ACK"
 
 
 def test_the_worker_of_a_call_is_told_to_go_on_with_it():
