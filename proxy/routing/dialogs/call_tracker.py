@@ -349,8 +349,14 @@ class CallTracker:
     def acknowledged(self, relay: Relay) -> None:
         """An ACK has been sent on: that of a 2xx if it came by our Route, which an INVITE lacks."""
         dialog = relay.dialog
-        if dialog is not None:
-            dialog.acknowledged(len(relay.did) > 0)
+        if dialog is None:
+            return
+        dialog.acknowledged(len(relay.did) > 0)
+        if get_u32(dialog.payload, AT_FLAGS) & DESCRIBED and relay.message.body:  # an answer
+            if dialog.from_caller:
+                keep_descriptions(dialog, relay.message.to_tag, relay.message, None)
+            else:
+                keep_descriptions(dialog, relay.message.from_tag, None, relay.message)
 
     def as_asked(self, response: Message) -> Message:
         """A response with the number, and the names, that its request came with."""
@@ -500,10 +506,12 @@ def silence(record: DialogRecord, tag: bytes, phone: tuple[bytes, bytes], now_ms
     return len(over) > 0
 
 
-def keep_descriptions(dialog: Dialog, tag: bytes, caller: Message | None, callee: Message) -> None:
+def keep_descriptions(
+    dialog: Dialog, tag: bytes, caller: Message | None, callee: Message | None
+) -> None:
     """Remember what the sides have said in a dialog whose sides get re-INVITEs."""
     of_caller = b"" if caller is None else description_kept(caller)
-    of_callee = description_kept(callee)
+    of_callee = b"" if callee is None else description_kept(callee)
 
     def edit(record: DialogRecord) -> bool:
         leg = record.callee(tag)
