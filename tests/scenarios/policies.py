@@ -63,6 +63,12 @@ async def stands_between(request: Request) -> None:
     await relay_all(request)
 
 
+async def stands_with_users(request: Request) -> None:
+    """The same, and Contacts keep their users."""
+    request.stand_between(user=True)
+    await relay_all(request)
+
+
 async def renegotiates(request: Request) -> None:
     """Who is transferred makes a new offer to the new party."""
     call = await request.transfer(renegotiate=True) if request.method == "REFER" else request

@@ -250,6 +250,15 @@ def test_transfer_to_who_has_called_meanwhile(tmp_path: Path) -> None:
     give_carol_to_alice(call, "Join")
 
 
+def test_the_second_call_under_one_name_is_replaced(tmp_path: Path) -> None:
+    """The first one has come back to us, and has the record that its name leads to."""
+    call = Call(tmp_path, "policy=hides dialogs=99")
+    names = 'call_id=x from="<sip:alice@example.com>;tag=a"'
+    call.run(f"invite alice bob {names}", "reply bob 200", "ack alice")
+    call.run(f"invite bob carol {names}", "reply carol 200", "ack bob")
+    give_carol_to_alice(call)
+
+
 @pytest.mark.parametrize("replaced", ["bob", "alice"])
 @pytest.mark.parametrize("policy", ["hides_all", "stands_between"])
 def test_a_colleague_takes_over(replaced: str, policy: str, tmp_path: Path) -> None:

@@ -608,6 +608,7 @@ def test_who_had_declined_may_ring_again(hands):
     dialog = hands.create()
     dialog.provisional(response(180), b"s:2", b"192.0.2.2:5060")
     assert dialog.change(partial(silence, tag=b"b", phone=(b"", b""), now_ms=WALL_MS))
+    assert not dialog.change(partial(silence, tag=b"b", phone=(b"", b""), now_ms=WALL_MS + 1))
     dialog.provisional(response(180), b"s:2", b"192.0.2.2:5060")
     assert [leg.state for leg in dialog.record().callees] == [DialogState.EARLY]
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from proxy.routing.hiding.timers import wanted, without_timer
-from proxy.sip.header_ids import REQUIRE, SESSION_EXPIRES, SUPPORTED
+from proxy.sip.header_ids import CONTACT, REQUIRE, SESSION_EXPIRES, SUPPORTED
 from tests.scenarios.flow import Flow
 from tests.unit.dialog.calling import response
 from tests.unit.routing.bench import request
@@ -121,6 +121,21 @@ def test_an_update_that_only_refreshes_moves_its_sender(tmp_path):
     flow = calling(tmp_path, "policy=stands_between dialogs=99", "")
     flow.run([f'dialog alice UPDATE contact=sip:alice@192.0.2.1:5062 headers="{ASKS}"'])
     assert flow.run(["dialog bob INFO"])[-1].startswith("192.0.2.1:5062 <- INFO")
+
+
+@pytest.mark.parametrize(("asker", "other"), [("alice", "bob"), ("bob", "alice")])
+def test_our_own_answer_has_the_contact_of_the_other_side(tmp_path, asker, other):
+    """It is a target refresh for who asks."""
+    flow = Flow(tmp_path)
+    one, two = "192.0.2.100:5060", "192.0.2.100:5070"
+    flow.run([f"world policy=stands_with_users dialogs=99 listeners={one},{two}"])
+    flow.run(["registered alice 192.0.2.1:5060", f"registered bob 192.0.2.2:5060 to={two}"])
+    flow.run(["invite alice bob", "reply bob 200", "ack alice"])
+    phone = flow.phones[asker]
+    known = next(each for each in phone.received[1:] if each.has(CONTACT)).headers(CONTACT)
+    flow.run([f'dialog {asker} UPDATE headers="{ASKS}"'])
+    assert phone.received[-1].headers(CONTACT) == known
+    assert other.encode() in known[0]
 
 
 def test_nobody_hears_how_short_a_session_of_the_other_side_may_be():

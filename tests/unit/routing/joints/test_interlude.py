@@ -146,12 +146,16 @@ def test_a_media_server_that_answers_too_late_holds_nothing_up(tmp_path):
     assert office.carrier.last("INVITE").body.decode() == THIRD
 
 
-def test_who_has_hung_up_is_not_put_on_hold(tmp_path):
+@pytest.mark.parametrize("is_taken", [False, True])
+def test_nobody_is_put_on_hold_who_has_hung_up_or_is_about_to_be_left(tmp_path, is_taken):
     office = Waiting(tmp_path)
     second, media = office.second, office.media
     office.answer(office.carrier, CARRIER)
     office.send(media, media.reply(200, "INVITE", headers=SDP, body=MUSIC))
-    office.send(second, second.in_dialog("BYE"))
+    if is_taken:
+        office.answer(office.third, THIRD)
+    else:
+        office.send(second, second.in_dialog("BYE"))
     office.turn(2)
     assert "INVITE" not in office.news(second)
 

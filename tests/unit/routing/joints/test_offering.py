@@ -191,6 +191,18 @@ def assert_given_back(office) -> None:
     assert second.last("ACK").body.decode() == CARRIER
 
 
+def test_a_new_party_that_refuses_the_new_port_is_let_go(tmp_path):
+    office = Moving(tmp_path)
+    office.answer(office.third, THIRD)
+    office.answer(office.carrier, described(4002, "0"))
+    (answer,) = office.send(office.third, office.third.in_dialog("INVITE"))[-1:]
+    assert answer.status == 491, "ours has not been refused"
+    office.answer(office.third, status=488)
+    assert office.third.last("BYE")
+    assert b"488" in office.second.last("NOTIFY").body
+    assert_given_back(office)
+
+
 def test_offers_do_not_cross_for_ever(tmp_path):
     office = Moving(tmp_path)
     office.answer(office.third, THIRD)
@@ -244,6 +256,9 @@ def test_an_offer_that_has_crossed_ours_goes_first(tmp_path, policy):
     office.answer(third, status=491)
     assert carrier.last("ACK").body.decode() == (THIRD if policy else "")
     office.news(carrier)
+    office.send(third, third.in_dialog("INFO"))
+    assert office.send(carrier, carrier.in_dialog("UPDATE"))[-1].status == 491
+    assert office.news(carrier) == [], "nothing else joins them"
     office.send(third, third.in_dialog("INVITE", headers=SDP, body=described(6002, "0")))
     assert carrier.last("INVITE").body.decode() == described(6002, "0")
     office.answer(carrier, described(4002))

@@ -11,10 +11,17 @@ from proxy.dialog.sweep import Sweep
 from proxy.routing.joints import resuming
 from proxy.routing.joints.consulting import consulted, want_offer
 from proxy.routing.joints.referral import plan_of
+from proxy.routing.joints.streams import with_values
+from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, TO
+from proxy.sip.message import parse
 from proxy.sip.scanner import call_id_hash, hash_call_id
+from tests.scenarios.flow import Flow
+from tests.scenarios.policies import record_all, with_registrar
+from tests.scenarios.world import World
 from tests.unit.routing.bench import request
 from tests.unit.routing.joints.test_accepting import Call
 from workers.control.commands.b2b import Party, begin_call
+from workers.settings.storage import DialogSettings
 from workers.testing.policy_kit import PolicyKit
 
 ABROAD = b"sip:0900@198.51.100.9"
@@ -43,6 +50,42 @@ def test_who_pays_for_a_call_goes_on_paying(payer):
     call.kit.world.joints.own.look(dialog.key)
     assert str(call.kit.world.collect()[0]) == str(invite)
     assert call.kit.world.count("sipherd:transfers") == 1
+
+
+def test_headers_are_replaced_in_whatever_order_they_stand():
+    lines = [b"CSeq: 1 INFO", b"Call-ID: c", b"To: <sip:t>;tag=t", b"From: <sip:f>;tag=f"]
+    head, via = b"SIP/2.0 200 OK", b"Via: SIP/2.0/UDP h;branch=z9hG4bKx\r\n\r\n"
+    values = {FROM: b"<sip:from>;tag=1", CSEQ: b"1000 INFO", TO: b"<sip:to>;tag=22", CALL_ID: b"id"}
+    for order in (lines, lines[::-1]):
+        made = with_values(parse(b"\r\n".join([head, *order, via])), values)
+        assert {name: made.header(name) for name in values} == values
+
+
+@pytest.mark.parametrize("is_caller", [True, False])
+def test_the_new_call_comes_from_where_who_leaves_is(tmp_path, is_caller):
+    """And is paid by a user with an @ in his name, if he has paid before."""
+    seen = []
+
+    async def policy(call) -> None:
+        seen.append((call.source.host, call.listener))
+        await record_all(call)
+
+    flow = Flow(tmp_path)
+    listeners = "192.0.2.100:5060", "192.0.2.100:5070", "192.0.2.100:5080"
+    settings = DialogSettings(enabled=True, capacity=99)
+    flow._world = World(tmp_path, with_registrar(policy), listeners=listeners, dialogs=settings)
+    for number, name in enumerate(("alice", "bob"), 1):
+        flow.run([f"registered {name} 192.0.2.{number}:5060 to={listeners[number]}"])
+    flow.run(["invite alice bob call_id=x", "reply bob 200", "ack alice"])
+    joints = flow.world.joints
+    dialog = joints.open(b"x\0alice2")
+    plan = plan_of(End(dialog.key, dialog.did, b"bob", is_caller), ABROAD, b"chance", b"b2b_bridge")
+    assert dialog.change(lambda record: not setattr(record, "forwarded_by", b"a@b@example.com"))
+    assert dialog.change(lambda record: keep_plan(record, plan) is None)
+    joints.own.look(dialog.key)
+    assert seen[-1] == ((b"192.0.2.1", 1) if is_caller else (b"192.0.2.2", 2))
+    payer = resuming.payer(flow.world.worker, [(dialog.record(), plan.leaver(dialog.key))])
+    assert (payer.name, payer.domain) == (b"a@b", b"example.com")
 
 
 def test_nobody_pays_whose_name_was_only_claimed():

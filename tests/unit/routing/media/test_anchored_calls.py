@@ -294,6 +294,18 @@ def test_an_engine_that_makes_no_sense_refuses(call, answer):
     assert call.stage.world.count("sipherd:media_errors") == 1
 
 
+def test_the_log_says_which_engine_refuses_or_is_silent_and_why(call):
+    call.engine.failure = b"Ran out of ports"
+    call.begin()
+    call.engine.silent = True
+    call.begin(), call.stage.wait(3)
+    engine = {"engine": call.engine.name}
+    assert [each[1:] for each in call.stage.world.log.events if each[1].startswith("media")] == [
+        ("media engine refuses", engine | {"reason": b"Ran out of ports"}),
+        ("media engine is silent", engine),
+    ]
+
+
 @pytest.mark.parametrize(
     "end", [{"tags": 5}, {"tags": {"alice2": {"medias": [7]}}}, {"tags": {"a": []}, "SSRC": "x"}]
 )

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from proxy.routing.media.wanted import anchor
+from tests.scenarios.policies import parks
 from tests.unit.routing.media.call import Call
-from tests.unit.routing.media.fake_engine import Stage, anchored, sdp, transferring
+from tests.unit.routing.media.fake_engine import Stage, anchored, port_in, sdp, transferring
 
 
 @pytest.mark.parametrize("has_engine", [True, False])
@@ -115,7 +117,8 @@ def test_what_joined_sides_say_passes_both_engines(tmp_path):
     assert len(undone) == 4, "offer and answer of before, in both calls"
 
 
-def test_a_joined_side_that_has_offered_before_may_ask_for_an_offer(tmp_path):
+@pytest.mark.parametrize("dies", [False, True])
+def test_a_joined_side_that_has_offered_before_may_ask_for_an_offer(tmp_path, dies):
     """What comes in the 200 is no answer to its last one."""
     call = Call(stage := Stage(tmp_path, transferring))
     alice, carol = call.alice, stage.phone("carol", 3)
@@ -124,10 +127,14 @@ def test_a_joined_side_that_has_offered_before_may_ask_for_an_offer(tmp_path):
     call.ask(carol, "INVITE", sdp(6002)), call.reply(alice, 200, "INVITE", sdp(4002))
     stage.engine.said()
     assert call.ask(carol, "INVITE") == 0
+    if dies:
+        stage.restart()
     assert call.reply(alice, 200, "INVITE", sdp(4004)) == 24_004
     assert call.ask(carol, "ACK", sdp(6004)) == 26_004
-    told = [each.split()[0] for each in stage.engine.said()]
-    assert told == ["offer", "offer", "answer", "answer"]
+    told = [each.split() for each in stage.engine.said()]
+    assert [each[0] for each in told] == ["offer", "offer", "answer", "answer"]
+    hers = ("offer", "4004"), ("answer", "16004")
+    assert [told[0], told[3]] == [[kind, "alice2", "bob", port] for kind, port in hers]
 
 
 def test_a_browser_gets_its_answer_as_browsers_do_from_the_next_worker(tmp_path):
@@ -135,3 +142,20 @@ def test_a_browser_gets_its_answer_as_browsers_do_from_the_next_worker(tmp_path)
     call.alice = stage.phone("dave", "192.0.2.4:4000;transport=ws;flow=4")
     call.begin(), stage.restart(), call.reply(call.bob, 200, "INVITE", sdp(5000))
     assert stage.engine.commands[-1][b"ICE"] == b"force"
+
+
+def test_who_fetches_somebody_by_an_engine_is_told_no_port_of_that_one(tmp_path):
+    async def policy(request) -> None:
+        if request.method == "REGISTER":
+            request.save()
+            return
+        if request.message.from_uri.startswith(b"sip:bob@") and not request.in_dialog:
+            assert anchor(request)
+        await parks(request)
+
+    call = Call(stage := Stage(tmp_path, policy))
+    for phone, port in ((call.alice, 4000), (call.bob, 5000)):
+        call.ask(phone, "INVITE", sdp(port), uri="sip:701@example.com", outside=True)
+        stage.send(phone, phone.ack(phone.final_response()))
+    assert port_in(call.bob.final_response()) == 10_009
+    assert call.bob.last("INVITE").body == b"", "his engine makes of his offer what she gets"

@@ -105,6 +105,11 @@ def test_a_figure_that_stands_for_none_is_left_out(call):
     """RFC 3611 §4.7.5."""
     assert call.report(call.alice, SPACED.replace("MOSLQ=3.9", "MOSLQ=127")) == 200
     assert call.media == {"callee": {"lost_percent": 2.5, "jitter_ms": 7.0}}
+    best = SPACED.replace("MOSLQ=3.9", "MOSLQ=5.0").replace(
+        "RemoteMetrics:\r\nPacketLoss: NLR", "X"
+    )
+    assert call.report(call.alice, best) == 200
+    assert call.media == {"callee": FOUND | {"mos": 5.0}}
 
 
 def test_snom_comes_again_with_the_tag_of_the_challenge(call):
