@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import select
+import socket
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -25,6 +27,12 @@ class Lines(list[str]):
     def take(self, line: bytes) -> bool:
         self.append(line.decode())
         return True
+
+
+def is_readable(fd: int | socket.socket, within_ms: int = 0) -> bool:
+    poll = select.poll()  # select() knows no descriptor above 1,023
+    poll.register(fd, select.POLLIN)
+    return bool(poll.poll(within_ms))
 
 
 @contextmanager

@@ -219,10 +219,42 @@ def test_addresses_and_the_dialplan_hold_for_all_and_one_worker_tells_the_mistak
             assert each.world.worker.addresses.group_of("192.0.2.9", 5060) == 4
             assert each.world.worker.toolbox.dialplan.translate("110", 3).number == b"112"
             assert each.lists.seen[ADDRESSES] == tables.lists.generation(ADDRESSES)
+    assert sum("ignored" in line for line in lines) == 2, "the row, and how many they are"
     assert sum("row ignored table=address" in line for line in lines) == 1
     long = SimpleNamespace(status=Status.ANSWERED, rows=[[b"x" * 5_000, None, b"0"]])
     workers[0].lists.loaded(DOMAINS, long)
-    assert "list too long" in lines[-1]
+    assert "list too long reason=" in lines[-1]
+
+
+def test_who_serves_takes_a_long_list_over_in_steps_and_once(
+    child, tables, tmp_path_factory, lines, monkeypatch
+):
+    worker, groups = Loading(child, tmp_path_factory.mktemp("own"), first=True), []
+    worker.lists.load_at = dict.fromkeys(LIST_KINDS, float("inf"))
+    good = [b"4", b"192.0.2.9", b"32", b"0", b"any", None, None]
+    bad = [b"4", b"nowhere", b"32", b"0", b"any", None, None]
+    tables.lists.publish(ADDRESSES, [good, bad, bad])
+    monkeypatch.setattr("proxy.routing.auth.address_groups.ROWS_AT_ONCE", 1)
+    for _ in range(2):
+        worker.lists.tick()
+        groups.append(worker.world.worker.addresses.group_of("192.0.2.9", 5060))
+    for _ in range(9):
+        worker.world.wait(0.1)
+    assert [*groups, worker.world.worker.addresses.group_of("192.0.2.9", 5060)] == [-1, -1, 4]
+    *each, all_of_them = (line.partition("]: ")[2] for line in lines if "ignored" in line)
+    assert ["nowhere" in line for line in each] == [True, True]
+    assert all_of_them == "rows ignored table=address rows=2\n"
+
+
+@pytest.mark.parametrize("lacking", list(LIST_KINDS))
+def test_a_worker_waits_for_each_list_that_the_storage_process_knows(child, tables, lacking):
+    lists, found = Lists(child, tables, worker=None, ask=None), []  # type: ignore[arg-type]
+    lists.seen, lists.has_looked = dict.fromkeys(lists.seen, 1) | {lacking: 0}, True
+    for more in ({}, {"lists": True}):
+        told = {"databases": [{"state": "up"}], "loaded": True, **more}
+        child.tables.storage.write(orjson.dumps(told))
+        found.append(lists.is_complete)
+    assert found == [lacking == DIALPLAN, False]
 
 
 def test_what_the_database_says_of_a_user_is_told_to_the_other_workers(child):
@@ -253,10 +285,13 @@ def test_only_hashes_that_the_users_have_are_offered(child, tables):
     lists = Lists(child, tables, SimpleNamespace(now=5.0, authentication=auth), answer)  # type: ignore[arg-type]
     lists.look(), lists.look()
     assert offered == [(True, True, False), (True, False, True)]
-    away = Pending()
-    away.finish(SimpleNamespace(status=Status.UNAVAILABLE, rows=[]))
-    lists.looked(away)
-    assert lists.look_at < 60, "soon again"
+    assert lists.has_looked
+    for status in (Status.UNAVAILABLE, None, Status.FAILED):  # the last: there is no such table
+        pending, lists.look_at, lists.has_looked = Pending(), 305.0, False
+        pending.finish(LATE if status is None else SimpleNamespace(status=status, rows=[]))
+        lists.looked(pending)
+        wanted = (305.0, True) if status == Status.FAILED else (10.0, False)
+        assert (lists.look_at, lists.has_looked) == wanted
 
 
 def test_each_worker_of_each_node_has_nonces_of_its_own(child):
@@ -321,5 +356,6 @@ def test_the_timekeeper_drops_what_nobody_may_believe(child, tables, pauses, mon
     sweeper.forget(now + 1000)
     assert (tables.answers.count, len(pauses) > 5) == (0, True)
     assert run(lambda: [tables.answers.acquire(3), tables.answers.slabs.take(99, 3, 0)]) == 0
+    monkeypatch.setattr("workers.timekeeper.process.SCAVENGE_SLOTS", 10**9)  # wherever it lies
     sweeper.forget(now + 1000)
     assert tables.answers.leaks_recovered == 1, "and what a dead writer had taken"

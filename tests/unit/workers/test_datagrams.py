@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import os
 import random
-import select
 import socket
 import time
 from collections import defaultdict
@@ -26,6 +25,7 @@ from proxy.shm.sources import Sources
 from proxy.sip.address import Address, address_of
 from proxy.sip.scanner import call_id_hash, hash_call_id
 from proxy.transaction.layer import Transaction
+from tests.unit.workers.conftest import is_readable
 from workers.udp.dispatch import Predecessor
 
 if TYPE_CHECKING:
@@ -155,7 +155,7 @@ def test_a_full_send_buffer_is_waited_for_and_then_given_up(peers):
         socket.create_connection(deaf.getsockname()),
         socket.socket() as full,
     ):
-        select.select([deaf], [], [], 20)
+        assert is_readable(deaf, 20_000)
         full.setblocking(False)
         full.connect_ex(deaf.getsockname())
         ours, began, failed = DatagramSocket(full.fileno(), 0), time.monotonic(), []

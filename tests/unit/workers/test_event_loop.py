@@ -183,7 +183,8 @@ def test_what_came_while_we_stood_still_is_not_acted_on(loop, world):
         loop.take()
     assert loop.reading[0].waits == neighbour.waits == 0
     assert counters.get(ids.STALE_DATAGRAMS) == 6
-    assert world.log.events[-1][1] == "stood still"
+    _, event, told = world.log.events[-1]
+    assert (event, told["dropped"], told["seconds"] >= 2.5) == ("stood still", 6, True)
 
 
 class Queued(Waiting):
@@ -319,6 +320,7 @@ def test_nobody_sleeps_on_a_full_inbox(loop):
     loop.inbox.pop(64)
     loop.rest(sleep)
     assert slept == [IDLE_SECONDS]
+    assert not loop.inbox.sleep(), "nobody has to wake it now"
 
 
 def test_all_sockets_have_the_guard_that_holds(loop):
@@ -385,8 +387,11 @@ def test_who_learns_hears_its_own_node_and_keeps_what_is_for_later(loop):
     loop.core.worker.internal_messages[9] = heard.append
     loop.inbox.push(0xFFFF, b"", 0, b"\x09news")
     loop.inbox.push(0, PEER.sockaddr, 0, QUESTION % 1)
+    loop.each_second.append(lambda: heard.append(b"a second"))
+    before = time.monotonic()
     assert [data for *_, data in loop.listen()] == [QUESTION % 1]
-    assert heard == [b"news"]
+    assert (heard, loop.layer.outbox) == ([b"news", b"a second"], [])
+    assert before <= loop.worker.now <= time.monotonic()
 
 
 def test_it_sleeps_until_something_is_due(loop, monkeypatch):
@@ -398,14 +403,16 @@ def test_it_sleeps_until_something_is_due(loop, monkeypatch):
         return []
 
     loop.let_time_pass(now - 0.7)
-    loop.longest = 0.5
-    loop.rest(sleep)
-    for seconds in (0.05, 0.001):
+    for loop.longest in (0.5, 0.2):
+        loop.rest(sleep)
+    for seconds in (9.0, 0.05, 0.001):
         loop.layer.timers.start(now, seconds, Timed(), 0)
         loop.rest(sleep)
     loop.layer.outbox = [(b"", PEER, 0, None)]
     loop.rest(sleep)
-    assert slept == [0.3, 0.05, BRIEF, 0], "each second something is looked at"
+    assert slept == [0.3, 0.2, IDLE_SECONDS, 0.05, BRIEF, 0], "each second something is looked at"
+    loop.layer.outbox, loop.longest, now = [], 0.5, now + 0.4
+    assert loop.poll_timeout() == 0.0, "to epoll less would be for ever"
 
 
 def test_questions_to_name_servers_end_while_any_is_open(loop):

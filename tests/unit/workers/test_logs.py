@@ -98,9 +98,11 @@ def test_always_one_short_line(render, fields):
 def test_long_values_are_cut(render):
     fields: dict[str, object] = {f"k{n}": "x" * 3_000 for n in range(20)}
     line: bytes = render(WHEN, "info", "p[1]", "event", fields)  # type: ignore[operator]
-    assert len(line) <= LINE_BYTES
+    assert (len(line) <= LINE_BYTES, line[-1:]) == (True, b"\n")
     if render is json_line:
         assert orjson.loads(line)["event"] == "event"
+        line = json_line(WHEN, "info", "p[1]", "event", {"long": "x" * 9_000, "short": "y"})
+        assert line.endswith(b'"long":"%b","short":"y"}\n' % (b"x" * 256))
 
 
 def test_levels():
@@ -260,7 +262,9 @@ def test_a_renamed_file_is_let_go(tmp_path):
     file = CdrFile(tmp_path / "cdr.jsonl")
     file.append([detail(1)])
     file.path.rename(tmp_path / "cdr.jsonl.1")
+    opened = len(os.listdir("/proc/self/fd"))
     file.append([detail(2)])
+    assert len(os.listdir("/proc/self/fd")) <= opened, "else the disk would keep what is deleted"
     assert dids_at_end(tmp_path / "cdr.jsonl.1") == ["1.1.1"]
     assert dids_at_end(file.path) == ["1.1.2"]
     assert file.has("1.1.1")

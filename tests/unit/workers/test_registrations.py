@@ -160,9 +160,9 @@ def test_many_are_registered_a_part_at_a_time(make: Callable[[], Keeper]) -> Non
     keeper = make()
     members = {f"g{number}": NORTH for number in range(60)}
     many = groups_of({"trunk": GatewaySetSettings.model_validate({"members": members})}, {})
-    for name in members:
+    for name in [*members][1:]:  # the first has no row yet
         keeper.table.claim(name.encode(), WALL)
-    assert [len(keeper.look(many)) for _ in range(3)] == [50, 10, 0]
+    assert [len(keeper.look(many)) for _ in range(3)] == [50, 9, 0]
 
 
 def test_another_provider_is_registered_at_once_and_the_old_one_left(keeper: Keeper) -> None:
@@ -217,6 +217,17 @@ def test_who_does_not_unregister_us_is_left_alone_once_its_time_is_over(
     said = [later.look(described(), 100) for _ in range(4)]
     assert said == [[("sip:us@192.0.2.50", 0)]] * 2 + [[]] * 2
     assert keeper.table.get(keeper.row, REGISTRATION) == NOT_REGISTERED
+
+
+def test_what_was_registered_is_unregistered_again_when_that_fails(keeper: Keeper) -> None:
+    """Whatever the file says by now: after a minute, or later where nobody has said anything."""
+    keeper.table.put(keeper.row, DISABLED, 1)
+    other, left = described(uri="sip:198.51.100.7"), [("sip:us@192.0.2.50", 0)]
+    assert [keeper.look(other, seconds) for seconds in (1, 79, 1)] == [left, [], left]
+    keeper.table.put(keeper.row, REGISTRATION, REGISTRAR_ERROR)
+    assert [keeper.look(other, seconds) for seconds in (59, 1)] == [[], left]
+    keeper.table.put(keeper.row, REGISTRATION, NOT_REGISTERED)
+    assert keeper.look(other, 80) == [], "it has worked"
 
 
 def test_what_is_no_longer_described_is_unregistered(keeper: Keeper) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import select
 import socket
 import threading
@@ -20,10 +21,12 @@ import pytest
 from pycares import Channel
 
 from loadtests.machine.ports import free_port
+from proxy.constants import TCP, UDP
 from proxy.errors import ConfigError
 from proxy.routing.next_hop.dns_cache import DnsCache
 from proxy.routing.next_hop.locate import Located
-from workers.udp.resolver import Resolver, make_answer, parse_nameservers, read_hosts
+from tests.unit.workers.conftest import is_readable
+from workers.udp.resolver import Resolver, WatchedFile, make_answer, parse_nameservers, read_hosts
 
 NO_FILE = "/dev/null"
 
@@ -96,7 +99,7 @@ class Loop:
         self.clock = Clock()
         self.found: list[Located] = []
         settings = {"timeout": 0.05, "tries": 1, "deadline": 30.0, "hosts_file": NO_FILE} | settings
-        named = [] if "servers_file" in settings else [server.address]
+        named = settings.pop("named", [] if "servers_file" in settings else [server.address])
         self.resolver = Resolver(
             named,
             on_socket=self.on_socket,
@@ -181,11 +184,14 @@ def test_from_naptr_to_addresses(loop, server):
     server.zone = {
         ("example.com", "NAPTR"): [
             '10 10 "s" "SIP+D2T" "" _sip._tcp.example.com.',
-            '20 10 "s" "SIP+D2U" "" _sip._udp.example.com.',
+            '20 10 "s" "sip+d2u" "" _SIP._udp.Example.com.',
+            '20 20 "s" "SIP+D2U" "" _sip._udp.later.example.',
+            '30 1 "s" "SIP+D2U" "" _sip._udp.last.example.',
+            '5 10 "s" "SIP+D2U" "!.*!sip:a@b!" _sip._udp.rewritten.example.',
         ],
         ("_sip._udp.example.com", "SRV"): [
-            "20 0 5060 backup.example.com.",
-            "10 0 5070 main.example.com.",
+            "20 1 5060 Backup.example.com.",
+            "10 9 5070 main.example.com.",
         ],
         ("main.example.com", "A"): ["192.0.2.1", "192.0.2.2"],
         ("backup.example.com", "A"): ["192.0.2.3"],
@@ -196,6 +202,37 @@ def test_from_naptr_to_addresses(loop, server):
     assert server.asked[:2] == [("example.com", "NAPTR"), ("_sip._udp.example.com", "SRV")]
     assert (loop.resolver.queries, loop.resolver.failures) == (4, 0)
     assert loop.resolver.outstanding == 0
+
+
+def test_a_search_goes_on_behind_what_is_known_and_what_others_have_asked(make_loop, server):
+    loop, names = make_loop(transports=(UDP, TCP)), ("known", "asked", "new")
+    server.zone = {(f"{name}.example", "A"): [f"192.0.2.{n}"] for n, name in enumerate(names)}
+    places = [f"{n} 0 5060 {name}.example." for n, name in enumerate(names)]
+    server.zone["_sip._tcp.example", "SRV"] = places
+    assert loop.resolve(b"known.example", 5060)
+    server.silent = {"asked.example", "new.example"}
+    loop.resolver.resolve(b"asked.example", 5060, b"", lambda _: None)
+    assert loop.resolve(b"example.") == [b"192.0.2.0:5060"]
+    assert ("new.example", "A") in server.asked
+
+
+def test_the_next_server_is_asked_where_one_is_silent_and_each_twice(server, make_loop):
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
+        silent.bind(("127.0.0.2", server.socket.getsockname()[1]))
+        loop = make_loop(named=[server.address.replace(".1:", ".2:"), server.address], tries=2)
+        server.silent = {"h.example"}
+        assert loop.resolve(b"h.example", 5060) == []
+        while is_readable(server.socket):
+            server.handle()
+        assert (len(server.asked), bool(silent.recv(512, socket.MSG_DONTWAIT))) == (2, True)
+
+
+def test_an_open_question_is_asked_once_however_many_follow(server, make_loop):
+    loop, server.silent = make_loop(timeout=30.0), {"slow.example"}
+    loop.resolver.resolve(b"slow.example", 5060, b"", lambda _: None)
+    for name in (b"a.example", b"b.example"):
+        loop.resolve(name, 5060)
+    assert [name for name, _ in server.asked] == ["slow.example", "a.example", "b.example"]
 
 
 def test_both_families_in_order(server, make_loop):
@@ -235,7 +272,10 @@ def test_a_name_that_appears_is_found_within_a_minute(loop, server):
 
 def test_short_names_are_those_of_the_search_list(server, tmp_path, make_loop, monkeypatch):
     conf = tmp_path / "resolv.conf"
-    conf.write_text("domain old.example\nsearch Lan.example. far.example\noptions ndots:2\n")
+    conf.write_text(
+        "domain old.example\n\nsearch Lan.example. no..name far.example\n"
+        "options ndots:2 ndots:x\noptions timeo:1\n# ndots:1\n"
+    )
     host, port = server.address.split(":")
     named = {"servers": [host], "udp_port": int(port)}
     monkeypatch.setattr("pycares.Channel", lambda **given: Channel(**(given | named)))
@@ -273,7 +313,7 @@ def test_a_server_that_does_not_answer_is_given_up(loop, server, fault):
 
 def test_an_answer_that_is_too_long_for_a_datagram_comes_by_tcp(make_loop, server):
     def wait_for(sock: socket.socket) -> None:
-        while not select.select([sock], [], [], 0)[0]:
+        while not is_readable(sock):
             loop.tick()
 
     loop = make_loop(timeout=20.0)
@@ -290,7 +330,7 @@ def test_an_answer_that_is_too_long_for_a_datagram_comes_by_tcp(make_loop, serve
 
 
 def test_what_is_known_of_a_name_holds_as_long_as_each_part_of_it():
-    for ttls, wanted in (((70, 5, 60), 5), ((70, -1), 60)):  # c-ares does not know each
+    for ttls, wanted in (((70, 5, 60), 5), ((70, -1), 60), ((0, 9), 0)):  # -1: unknown to c-ares
         found = [SimpleNamespace(host="192.0.2.1", ttl=ttl) for ttl in ttls]
         assert make_answer("A", found, None).ttl == wanted
 
@@ -369,6 +409,23 @@ def test_other_hosts_are_noticed(server, tmp_path, make_loop):
     replace(hosts, "192.0.2.2 sbc\n")
     loop.clock.ahead = 1.0
     assert loop.resolve(b"sbc") == [b"192.0.2.2:5060"]
+
+
+def test_a_file_is_looked_at_once_a_second_and_each_change_is_told_once(tmp_path):
+    file, seen = tmp_path / "hosts", []
+    file.write_text("a")
+    watched = WatchedFile(str(file))
+    for now, text, at_s in (
+        (5.0, "b", 1),
+        (5.9, "c", 2),
+        (6.0, "c", 2),
+        (7.0, "c", 2),
+        (8, "cc", 2),
+    ):
+        file.write_text(text)
+        os.utime(file, (at_s, at_s))
+        seen.append(watched.has_changed(now))
+    assert seen == [True, False, True, False, True]
 
 
 def test_other_name_servers_are_noticed_and_asked_what_is_open(
@@ -457,7 +514,8 @@ def test_a_datagram_that_is_no_answer_is_none(server, junk, make_loop):
         ((), ([], 53)),
         (("192.0.2.53",), (["192.0.2.53"], 53)),
         (("192.0.2.53:5353", "[2001:db8::53]:5353"), (["192.0.2.53", "2001:db8::53"], 5353)),
-        (("2001:db8::53",), (["2001:db8::53"], 53)),
+        (("2001:db8::53", "[2001:db8::54]"), (["2001:db8::53", "2001:db8::54"], 53)),
+        (("192.0.2.53:65535",), (["192.0.2.53"], 65535)),
     ],
 )
 def test_nameservers(texts, expected):

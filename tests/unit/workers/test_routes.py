@@ -9,7 +9,7 @@ import pytest
 
 from proxy.constants import STREAM_LISTENERS, TCP
 from proxy.sip.address import Address, address_by
-from tests.unit.workers.test_kernel_addresses import address, completed, link
+from tests.unit.workers.test_kernel_addresses import address, attribute, completed, link, message
 from workers.kernel_addresses import AddressTable
 from workers.udp.routes import (
     DESTINATIONS,
@@ -79,6 +79,22 @@ def test_one_interface_may_be_in_two_networks(source, prefix, bits):
     assert ways(Address.parse(b"192.0.2.1", 5060)) == bits
 
 
+@pytest.mark.parametrize("prefixes", [(32, 24), (24, 32), (8, 24), (24, 8)])
+def test_an_address_that_was_given_alone_or_in_a_wider_network_is_near(prefixes):
+    """The kernel would send from 10.1.0.7, which is no listener's."""
+    ips = map(ipaddress.ip_address, ("10.0.0.5", "10.1.0.7", "203.0.113.5", "10.1.0.8"))
+    found = [address(ip, prefix=n) for ip, n in zip(ips, (*prefixes, 24, 24), strict=True)]
+    own, way = completed(link(2), *found), KernelRoute(2, ipaddress.ip_address("10.1.0.7"))
+    listeners = dict(enumerate([*LISTENERS[:2], Address.parse(b"10.1.0.8", 5060)]))
+    ways = ListenerRoutes(listeners, lambda _: way, lambda: own)
+    assert ways(LISTENERS[2]) == (0b111 if prefixes[1] == 32 else 0b101)
+
+
+def test_a_listener_whose_address_is_elsewhere_does_not_lead_where_there_is_no_route():
+    ways = ListenerRoutes(dict(enumerate(LISTENERS)), lambda _: KernelRoute(), completed)
+    assert ways(LISTENERS[0]) == 0
+
+
 def test_an_answer_is_remembered_for_some_seconds():
     ruler = Ruler()
     for now in (0.0, 9.9, 10.0, 19.9):
@@ -112,7 +128,9 @@ def test_answers_about_routes():
     head = struct.pack("=IHHII", 16 + len(route) + len(out), 24, 0, 0, 0)
     assert way_in(head + route + out) == KernelRoute(7, ipaddress.ip_address("10.0.0.5"))
     assert way_in(head + route) == KernelRoute()
-    assert way_in(struct.pack("=IHHII", 36, 2, 0, 0, 0) + bytes(20)) == KernelRoute()
+    assert way_in(message(2, route + out)) == KernelRoute(), "an error repeats the question"
+    v6 = ipaddress.ip_address("2001:db8::5")
+    assert way_in(message(24, route + attribute(7, v6.packed))) == KernelRoute(0, v6)
     assert way_in(b"") == KernelRoute()
 
 

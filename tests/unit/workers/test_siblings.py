@@ -11,13 +11,14 @@ import pytest
 from proxy.dialog.rules import DialogRules
 from proxy.errors import BadFrame
 from proxy.routing.identity import Identity
+from proxy.sip.address import Address
 from proxy.sip.message import parse
 from tests.scenarios.flow import Flow
 from tests.scenarios.world import World
 from workers.mailbox import Mailbox
 from workers.strays import COPY, STRAY, Stray
 from workers.udp import siblings
-from workers.udp.siblings import TRACKED, Siblings
+from workers.udp.siblings import TRACKED, Siblings, siblings_of
 
 PHONE = bytes(16)
 
@@ -28,7 +29,9 @@ def siblings_at(world: World, mailbox: Mailbox) -> Siblings:
     config = SimpleNamespace(node=SimpleNamespace(id=2), cluster=cluster)
     child: Any = SimpleNamespace(config=config, clusterer=mailbox)
     world.worker.identity = Identity(world.listeners, (b"example.com",), node=2)
-    return Siblings(child, world.worker)
+    siblings = siblings_of(child, world.worker)
+    assert world.worker.internal_messages[COPY] == siblings.hear
+    return siblings
 
 
 class Node:
@@ -93,6 +96,14 @@ def test_a_response_goes_to_who_has_sent_the_request(node, via, to):
     assert node.gets(b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP " + via + b"\r\n\r\n") == to
 
 
+def test_a_response_is_known_by_the_via_of_its_listener_and_passed_on_with_that(node):
+    node.world.listeners = (*node.world.listeners, Address.parse(b"198.51.100.1", 5070))
+    response = b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 198.51.100.1:5070;node=1;branch=z9\r\n\r\n"
+    assert siblings_at(node.world, node.mailbox).takes(1, PHONE, response)
+    assert Stray.decode(node.mailbox.take(9)[0][3:]) == (1, PHONE, response)
+    assert node.gets(b"SIP/2.0 200 " + b"1;" * 40) == node.gets(b"SIP/2.0 200 1" + b"1;" * 40) == 0
+
+
 def test_the_via_says_who_has_sent_a_request(node):
     assert node.world.worker.identity.vias == (b"Via: SIP/2.0/UDP 192.0.2.100:5060;node=2;branch=",)
 
@@ -134,6 +145,8 @@ def test_who_has_the_call_gets_later_invites_and_their_acks(node):
     assert node.gets(again.replace(b"INVITE", b"ACK")) == 1
     assert node.gets(again.replace(b"INVITE", b"CANCEL")) == 1
     assert node.gets(alice.in_dialog("BYE")) == 0
+    first = str(alice.invite.cseq)  # the callee has numbers of his own
+    assert node.gets(node.flow.phones["bob"].in_dialog("ACK", cseq=first)) == 1
 
 
 def test_a_cancel_waits_for_the_news_of_its_call(node):
@@ -243,7 +256,6 @@ def test_others_hear_of_an_invite_whose_policy_waits(tmp_path):
 
 def test_an_answer_to_several_nodes_is_given_to_all(node):
     """Bob gets a MESSAGE from two nodes, and answers both by the Via of the first."""
-    node.world.worker.tell_nodes = node.siblings.tell
     node.flow.run(["request alice MESSAGE sip:bob@example.com", "reply bob 200 MESSAGE"])
     assert node.mailbox.take(9) == []
     node.flow.run(["again bob"])

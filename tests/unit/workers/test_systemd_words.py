@@ -50,13 +50,13 @@ def make() -> Iterator[Make]:
     ("pid", "period", "seconds"),
     [
         ("", "3000000", 1.5),
-        (str(os.getpid()), "3000000", 1.5),
+        ("ours", "3000000", 1.5),
         ("1", "3000000", 0.0),
         ("", "x", 0.0),
     ],
 )
 def test_the_watchdog_is_fed_twice_in_its_time_if_it_is_ours(pid, period, seconds, listener, make):
-    address = listener.getsockname()
+    address, pid = listener.getsockname(), pid.replace("ours", str(os.getpid()))
     given = {"NOTIFY_SOCKET": address, "WATCHDOG_PID": pid, "WATCHDOG_USEC": period, "HOME": "/"}
     manager = make(given)
     assert manager.watchdog_s == seconds
@@ -79,6 +79,15 @@ def test_the_watchdog_is_fed_twice_in_its_time_if_it_is_ours(pid, period, second
 def test_its_words(tell, said, listener, make):
     tell(make({"NOTIFY_SOCKET": listener.getsockname()}))
     assert listener.recv(999).decode().startswith(said)
+
+
+def test_one_that_has_an_abstract_name_is_told_and_never_waited_for(make):
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
+        listener.bind("")
+        manager = make({"NOTIFY_SOCKET": "@" + listener.getsockname()[1:].decode()})
+        manager.alive()
+        assert listener.recv(99, socket.MSG_DONTWAIT) == b"WATCHDOG=1"
+        assert not manager._socket.getblocking()
 
 
 def test_a_reload_bears_the_time_in_microseconds(listener, make):

@@ -7,6 +7,7 @@ import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import orjson
 import pytest
@@ -37,6 +38,7 @@ from workers.settings.value_types import Endpoint
 from workers.tables.folder import HISTORY
 from workers.timekeeper import process
 from workers.timekeeper.load import (
+    SAMPLE_S,
     LoadGauge,
     ProcessLoad,
     Ticks,
@@ -395,6 +397,25 @@ def test_the_load_is_that_of_a_second(child, tmp_path, monkeypatch):
         gauge.tick(tenth / 10)
     assert steps == [(10_000, 0.0), (11_000, 0.0), (12_000, 0.4), (13_000, 1.0)]
     assert child.tables.pipes.arena.u64(pipe_view.at.LOAD) == 10_000
+
+
+@pytest.mark.parametrize("is_followed", [False, True])
+def test_calls_that_begin_are_looked_for_in_each_turn_and_all_else_each_second(
+    child, monkeypatch, is_followed
+):
+    def turns(_: Child, turn: Callable[[float, int], int]) -> list[int]:
+        return [turn(clock[0], NOW * 1_000) for clock[0] in (100.5, 101.0, 101.75, 102.0)]
+
+    clock, followed, swept = [100.0], [], []
+    keeper = SimpleNamespace(is_followed=is_followed)
+    keeper.follow = lambda now, _: followed.append(now)
+    keeper.tick = lambda now, wall_ms: swept.append((now, wall_ms))
+    monkeypatch.setattr(process, "DialogKeeper", lambda *_: keeper)
+    monkeypatch.setattr(process, "take_turns", turns)
+    monkeypatch.setattr(time, "monotonic", lambda: clock[0])
+    often = [int(SAMPLE_S * 1_000)] * 4
+    assert process.run(child) == (often if is_followed else [500, 1_000, 250, 1_000])
+    assert (len(followed), swept) == (4, [(101.0, NOW * 1_000), (102.0, NOW * 1_000)])
 
 
 def test_unused_pipes_expire(child):

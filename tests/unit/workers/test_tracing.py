@@ -20,6 +20,7 @@ from proxy.tracing.selection import Selection
 from proxy.tracing.traces import CONFIGURED, PAGE, SENT, Trace, decode, encode
 from tests import hep
 from tests.unit.dialog.calling import invite
+from tests.unit.workers.conftest import is_readable
 from tests.unit.workers.test_live_settings import with_one
 from workers.internal_messages import InternalMessage
 from workers.settings.tracing import TraceSettings
@@ -49,14 +50,14 @@ def test_what_was_received_and_sent_is_copied_in_its_order(child):
     tap.received(
         [
             (0, phone, MOMENT_NS, BYE),
-            (0, phone, MOMENT_NS, BYE),
             (0, phone, MOMENT_NS, b"\r\n\r\n"),
+            (0, phone, MOMENT_NS, b"ACK" + BYE[3:]),
             (0, phone, MOMENT_NS, b""),
             (0, phone, 0, BYE),  # another worker has had it
             (INTERNAL_LISTENER, b"", MOMENT_NS, b"BYE"),
         ]
     )
-    tap.sent([(b"\r\n", PHONE, 0, None), (BYE, BY_TLS, 0, None)])
+    tap.sent([(b"\r\n", PHONE, 0, None), (b"ACK" + BYE[3:], BY_TLS, 0, None)])
     copies = ring.pop(10)
     ways = [(4, SERVER.sockaddr + phone)] * 2 + [(4 | SENT, SERVER.sockaddr + BY_TLS.sockaddr)]
     assert [(wanted, way) for wanted, way, _, _ in copies] == ways
@@ -335,6 +336,26 @@ def test_a_collector_that_comes_back_gets_each_packet_once():
                 said.append(there.recv(99, socket.MSG_DONTWAIT))
             collector.attend(began + 1.0)
         assert (said, collector.lost, collector.held) == ([b"123"] * 2, 0, 0)
+        assert not collector.ended, "that of the configuration is called for ever"
+
+
+def test_a_slow_collector_gets_the_rest_though_no_more_comes_and_may_hang_up_at_once():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 8_192)
+        url = f"tcp:127.0.0.1:{listener.getsockname()[1]}"
+        collector = collector_of(Trace(1, "x", url, ends_at=9), 0.0)
+        while not collector.is_up:
+            collector.attend(0.0)
+        collector.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 8_192)
+        collector.send(bytes(100_000)), collector.send(bytes(HELD_BYTES - 99_999))
+        with listener.accept()[0] as there:
+            left, turns = 100_000, 0
+            while left and (turns := turns + 1) < 2_000:
+                collector.attend(0.1)
+                left -= len(there.recv(left)) if is_readable(there, 5) else 0
+        assert is_readable(collector.sock, 20_000)
+        collector.attend(0.2)
+        assert (left, collector.lost, collector.ended) == (0, 1, "it has hung up")
 
 
 @pytest.mark.parametrize(("ends_at", "ended"), [(0, ""), (9, "nobody listens there")])

@@ -189,6 +189,8 @@ def test_who_takes_a_dead_ones_place_does_not_wait_long(monkeypatch):
     monkeypatch.setattr("workers.udp.process.TAKE_OVER_SECONDS", 0.01)
     said = learnt(list, (Lists(), Lists()), beaten_at=5.0)
     assert said == ([], ["serving without all that the database has"])
+    monkeypatch.setattr("workers.udp.process.TAKE_OVER_SECONDS", -1.0)
+    assert learnt(list, (Lists(), Lists()), orders=(None, WorkerCommand.LEAVE)) == ([], [])
 
 
 def test_who_learns_keeps_so_many_datagrams_and_leaves_when_it_is_told_to():
@@ -261,10 +263,11 @@ def test_answered_calls_are_no_unfinished_work():
     assert lifecycle.unfinished() == 3, "and what a policy has asked for"
 
 
-def test_the_ack_of_a_call_that_was_just_answered_is_waited_for():
+@pytest.mark.parametrize("state", [State.ACCEPTED, State.COMPLETED])
+def test_the_ack_of_a_call_that_was_just_answered_is_waited_for(state):
     lifecycle, invites = stopping([State.PROCEEDING])
     assert not lifecycle.may_be_asked_again()
-    invites[0].state = State.ACCEPTED
+    invites[0].state = state
     assert lifecycle.may_be_asked_again()
     assert lifecycle.unfinished() == 0
     lifecycle.worker.now += ACK_S
@@ -442,13 +445,16 @@ def office_with(child: Child, folder: Path, **sections: Any) -> Iterator[Office]
 
 def test_a_phone_that_the_database_keeps_waiting_is_refused_in_time(child, tmp_path):
     storage = {"mode": "single-instance-sql-write-through", "wait_seconds": 0.1}
-    with office_with(child, tmp_path / "own", storage=storage, nat={"ping": 0}) as office:
+    sections = {"storage": storage, "nat": {"ping": 0}, "registrar": {"retry_after": 0}}
+    with office_with(child, tmp_path / "own", **sections) as office:
+        worker = office.worker.worker
+        assert worker.internal_messages[InternalMessage.DURABLE] == worker.delayed_answers.release
         assert office.ask() == []
         office.worker.worker.set_time(time.monotonic() + 2.0, time.time_ns() // 1_000_000)
         assert office.worker.rest_s() == IDLE_SECONDS
         (answer,) = wait_for(lambda: office.ask(b"\r\n\r\n"))
     assert answer.status == 503
-    assert answer.named(b"Retry-After")
+    assert answer.named(b"Retry-After")[0] == b"1", "not at once"
 
 
 def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
@@ -478,6 +484,11 @@ def test_a_reload_forgets_no_domain_of_the_database(child, tmp_path):
         worker.internal_messages[InternalMessage.RELOAD_LIST](bytes((ADDRESSES,)))
         ((*_, asked),) = questions.pop(99)
         assert decode_question(asked).kind == Kind.ADDRESSES
+        assert worker.internal_messages[InternalMessage.CREDENTIALS] == worker.user_lookup.told
+        assert worker.authentication is not None
+        child.tables.access.lists.publish(DOMAINS, [])
+        office.worker.loop.let_time_pass(worker.now + 2.0)
+        assert not worker.identity.domains.serves(b"new.example"), "it looks each second"
 
 
 def test_work_by_the_clock_with_a_tag_is_done_by_the_node_that_has_it(child):
@@ -514,7 +525,13 @@ def test_an_engine_that_is_switched_off_gets_no_call_a_second_later(child, tmp_p
         assert Commands(child).call("rtpengine_enable", ["192.0.2.7:2223", "0", "0"]) == "OK"
         office.worker.loop.let_time_pass(worker.now + 1.0)
         used = {n: [e.name for e in each.members] for n, each in worker.media.engines.sets.items()}
+        table, off = child.tables.gateways, []
+        for engine in ("192.0.2.7:2223", "192.0.2.8:2223"):
+            Commands(child).call("rtpengine_enable", [engine, "0", "0"])
+            office.worker.engines.look()
+            off.append(table.is_disabled(table.find(b"rtpengine " + engine.encode())))
     assert used == {0: ["192.0.2.8:2223"], 3: ["192.0.2.7:2223"]}
+    assert off == [False, True], "one that no set uses any more"
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "[::1]"])

@@ -3,22 +3,16 @@
 from __future__ import annotations
 
 import os
-import select
 
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.shm.changes import ChangeRing
+from tests.unit.workers.conftest import is_readable
 from workers.timekeeper.rest import Rest
 from workers.turns import take_turns
 from workers.wakeups import Bell, Readers, add_to
 
 NOW = 1_700_000_000
-
-
-def is_readable(fd: int) -> bool:
-    poll = select.poll()  # select() knows no descriptor above 1,023
-    poll.register(fd, select.POLLIN)
-    return bool(poll.poll(0))
 
 
 def test_everybody_hears_the_bell_once():

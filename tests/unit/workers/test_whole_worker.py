@@ -35,7 +35,7 @@ from workers.settings.routing import ResolverSettings
 from workers.settings.sections import Config
 from workers.settings.streams import StreamSettings
 from workers.tables.streams import StreamTables
-from workers.udp.lifecycle import OPEN_S
+from workers.udp.lifecycle import OPEN_S, refusing
 from workers.udp.process import UdpWorker
 from workers.udp.socket_filter import attach, program
 
@@ -351,12 +351,52 @@ def test_requests_of_as_many_bytes_still_go_by_udp(child, udp_bytes, limit):
         worker = Office(child, open).worker
         large, flows = worker.worker.large_requests, child.streams.flows.tables[0]
         assert (None if large is None else large.limit) == limit
+        assert worker.worker.flows is child.streams.flows
+        assert InternalMessage.UNSENT in worker.worker.internal_messages
         flows.begin()
         for data in (response(200).data, BYE):  # and what does not goes to the connections
             worker.layer.send(data, address_by(SOMEWHERE, TCP), STREAM_LISTENERS)
         worker.loop.flush()
         assert len(child.streams.mailboxes[0].inbox.pop(9)) == 2
     child.streams.stop_listening()
+
+
+def test_what_the_kernel_drops_after_a_hand_over_is_counted_by_others(office):
+    def overflow() -> int:
+        for _ in range(9):
+            office.phone.send(bytes(2_000))
+        return office.worker.loop.sockets[0].drops()
+
+    with socket.socket(fileno=os.dup(office.child.sockets[0][0])) as ours:
+        ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
+    office.order(WorkerCommand.SERVE)
+    dropped = overflow()
+    office.order(WorkerCommand.DRAIN)
+    assert 0 < dropped < overflow()
+    assert office.statistics()["sipherd:receive_drops"] == dropped
+
+
+def test_who_has_handed_over_refuses_only_what_comes_to_the_addresses_that_go(office):
+    async def policy(request: SimpleNamespace) -> None:
+        served.append(request.listener)
+
+    served, decide = [], refusing(policy, frozenset({1}), office.worker.loop.counters)
+    for listener in (0, 1):
+        request = SimpleNamespace(in_dialog=False, listener=listener, reply=lambda *_, **__: None)
+        next(decide(request).__await__(), None)
+    assert (served, office.counted(ids.REFUSED_STOPPING)) == ([0], 1)
+
+
+def test_a_turn_with_nothing_but_the_calls_of_others_is_counted_too(office, monkeypatch):
+    shards, now = office.child.tables.shards, time.monotonic()
+    theirs = next(n for n in range(99) if shards.owner(hash_call_id(b"%d" % n)) == 1)
+    office.order(WorkerCommand.SERVE)
+    for later in (0.0, 0.001):
+        monkeypatch.setattr(time, "monotonic", lambda later=later: now + later)
+        office.phone.send(BYE.replace(b"of-before", b"%d" % theirs))
+        office.ask(BYE.replace(b"of-before", b"%d" % theirs))
+    assert (office.counted(ids.RECEIVED_DATAGRAMS), office.counted(ids.TURNS)) == (4, 2)
+    assert office.worker.loop.heard_at == now + 0.001
 
 
 def test_what_a_busy_lock_kept_from_a_call_is_written_in_a_later_turn(office, lines):
