@@ -54,7 +54,7 @@ def dialog_of(part: Part | None, user: bytes, shows_callers: bool = False) -> st
     if leg is None:
         tag, remote, direction = call.caller.tag, call.to_uri, 'direction="initiator"'
     else:
-        tag, remote = leg.tag, call.from_uri
+        tag, remote = leg.tag, call.mangled_from_uri or call.from_uri  # as the callee sees it
         direction = f'remote-tag={attribute(call.caller.tag)} direction="recipient"'
     return (
         f'<dialog id="{call.did}" call-id={attribute(call.call_id)} '

@@ -11,6 +11,7 @@ from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
 from proxy.subscriptions import subscriptions
 from proxy.subscriptions.subscriptions import ACCOUNT
+from tests.scenarios.policies import record_all, with_registrar
 from tests.unit.subscriptions.office import DeskPhone, Office
 from workers.settings.sections import Config
 from workers.testing.policy_kit import Users, credentials, guard
@@ -125,6 +126,23 @@ def test_what_a_pickup_needs(tmp_path):
         'entity="sip:102@example.com"',
     ):
         assert part in body
+
+
+def test_no_lamp_shows_a_caller_whom_the_policy_has_hidden(tmp_path):
+    async def policy(request) -> None:
+        if request.method == "INVITE":
+            request.change_from(uri=b"sip:anonymous@anonymous.invalid")
+        if not await request.watch():
+            await record_all(request)
+
+    office = Office(
+        tmp_path, "101", "102", "103", shows_callers=True, policy=with_registrar(policy)
+    )
+    office.subscribe("103", "102")
+    ring(office, "101", "102")
+    body = office.phones["103"].notified[-1].body
+    assert b">sip:anonymous@anonymous.invalid</identity>" in body
+    assert b"sip:101" not in body
 
 
 def test_a_watcher_behind_another_proxy_is_told_by_way_of_it(office):
