@@ -28,7 +28,7 @@ from workers.convert.code import (
     literal,
     quoted,
 )
-from workers.convert.grammar import Assign, Binary, Call, Variable, text_of
+from workers.convert.grammar import Assign, Binary, Call, Variable, parts_of, text_of
 from workers.convert.layout import Fork, Line, Node, Nodes
 from workers.convert.scope import KAMAILIO, MISSED, Scope
 from workers.convert.unset import may_be_unset
@@ -58,7 +58,8 @@ def assign(scope: Scope, statement: Assign) -> None:
         return
     if named.base in OWN and not scope.is_read(name_in(scope, named)):
         scope.keep(name_in(scope, named))
-        if isinstance(value, Call) or _COUNTS.search(text_of(value)):  # done for its own sake
+        calls = any(isinstance(each, Call) for each in parts_of(value))
+        if calls or _COUNTS.search(text_of(value)):  # done for its own sake
             scope.effect(scope.value(value))
         return
     remark_on(scope, value)
@@ -68,7 +69,7 @@ def assign(scope: Scope, statement: Assign) -> None:
         scope.unneeded = {name_in(scope, named)} if named.base in OWN else set()
         code = proven or scope.value(value)
         scope.unneeded = set()
-        if isinstance(value, Call) and code.kind == BOOL:
+        if isinstance(value, Call) and code.kind in (BOOL, "list"):
             code = as_result(code)
         if isinstance(value, Variable) and named.base in OWN and may_be_unset(scope, value):
             code = _of_unset(scope, named, parts(value.text), code)

@@ -58,6 +58,7 @@ from workers.convert.variables import OWN, is_for_us, name_in, parts, read, show
 from workers.convert.words import SAFETY
 
 _COMPARES: Final = frozenset(["==", "!=", "=~", "!~", "<", ">", "<=", ">=", "ieq", "ine"])
+ON_ITS_OWN: Final = "write it as a condition of its own"
 
 
 # -- conditions -----------------------------------------------------------------------------------
@@ -103,7 +104,7 @@ def _chained(scope: Scope, value: Binary) -> Code:
             after = start.joined(scope.path)
     except Entangled:
         del scope.nodes[nodes:]
-        right = scope.missing(text_of(value.right), "write it as a condition of its own")
+        right = scope.missing(text_of(value.right), ON_ITS_OWN)
     finally:
         scope.conditional -= 1
         scope.path, scope.function.assigned = after, assigned

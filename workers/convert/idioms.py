@@ -109,9 +109,14 @@ def does_unknown(code: str) -> bool:
 
 _UNKNOWN: Final = re.compile(r"missing\(['\"]\S+ !?(\w+)\(")
 _ASKS: Final = re.compile(
-    r"^(?:is|has|str)|lookup|match"
+    r"^(?:is|has|str(?!ip|eam)|mmg_lookup)|(?<!remove_hf_)match"
     r"|(?:^|_)(?:is|has|was|get|check|allow|search|exists?|in|compare)(?:_|$)"
 )
+
+
+def has_call(value: Expression) -> bool:
+    """Whether a function or a route is called within it."""
+    return any(isinstance(each, Call) for each in parts_of(value))
 
 
 def asks_outside(value: Expression) -> bool:

@@ -410,11 +410,12 @@ def only_logs(nodes: Nodes) -> bool:
 
 def asks_with_effect(nodes: Nodes) -> bool:
     """Whether a condition does something, such as asking for a password."""
-    return any(
-        isinstance(each, Fork)
-        and (not is_quiet(each.test) or asks_with_effect([*each.then, *each.other]))
-        for each in nodes
-    )
+    for each in nodes:
+        if isinstance(each, Fork | Loop):
+            within = each.body if isinstance(each, Loop) else [*each.then, *each.other]
+            if not is_quiet(each.test) or asks_with_effect(within):
+                return True
+    return False
 
 
 def is_short(nodes: Nodes) -> bool:

@@ -22,7 +22,7 @@ from workers.convert.code import (
     narrowed,
     opposite,
 )
-from workers.convert.expressions import condition, value_of
+from workers.convert.expressions import ON_ITS_OWN, condition, value_of
 from workers.convert.grammar import (
     Action,
     Assign,
@@ -46,6 +46,7 @@ from workers.convert.idioms import (
     asks_outside,
     asks_result,
     does_unknown,
+    has_call,
     is_never_asked,
     loses_nothing,
     refuses,
@@ -84,6 +85,7 @@ from workers.convert.scope import (
     MISSED,
     REPLY,
     REQUEST,
+    Entangled,
     Function,
     Kept,
     Known,
@@ -347,7 +349,7 @@ class Translator(Scope):
         if then and other and doing == {ANCHOR}:
             then, other, code = [Line(ANCHOR)], [], TRUE  # with whatever flags
             self._forget(asked, read)
-        may_act = does_unknown(code.text)
+        may_act = does_unknown(code.text) or any(ON_ITS_OWN in each.text for *_, each in asked)
         if "missing(" in code.text and not may_act and only_logs([*then, *other]):
             then = other = []  # what is only said in the log refuses nobody
         if code in (TRUE, FALSE):
@@ -535,13 +537,28 @@ class Translator(Scope):
     def _while(self, statement: While, rc: Code | None) -> None:
         before = self.path
         self.path = before.copy()
-        code = self.test(statement.test)
+        code = self._asked_again(statement.test)
         self.loops += 1
         body = neat(self.block(statement.body))
         self.loops -= 1
         self.path = before.joined(self.path)
-        if body:
+        if body or not is_quiet(code):
             self.nodes.append(Loop(code, body))
+
+    def _asked_again(self, test: Expression) -> Code:
+        """The condition of a loop: a line before it would be run only once."""
+        nodes = len(self.nodes)
+        self.conditional += 1
+        try:
+            code = self.test(test)
+        except Entangled:
+            code = TRUE
+        finally:
+            self.conditional -= 1
+        if len(self.nodes) == nodes and not (code == TRUE and has_call(test)):
+            return code
+        del self.nodes[nodes:]
+        return self.missing(text_of(test), "ask it within the loop, each time")
 
     def _switch(self, statement: Switch, rc: Code | None) -> None:
         """Cases as a chain of conditions."""
@@ -574,10 +591,16 @@ class Translator(Scope):
             self.path = Path({})
             return
         is_over = self.function.name == "route[]" and not self.function.inlined
+        given = statement.value
+        is_asked = self.function.name in self.asked and not self.function.inlined
+        if given and has_call(given) and not is_asked:
+            self._action(Action(statement.first, statement.last, given), None)  # for its own sake
+            if not self.path:
+                return
         if statement.kind in ("drop", "exit") or value == "0" or is_over:
             self.exit(statement.kind == "drop")
             return
-        number = "" if self.function.name not in self.asked else self._returned(statement.value)
+        number = self._returned(given) if is_asked else ""
         self.returning = self.returning.joined(self.path)
         self.nodes.append(Leave("return", number))
         self.path = Path({})
@@ -586,7 +609,9 @@ class Translator(Scope):
         if value is None:
             return "1" if self.asked[self.function.name] == INT else "True"
         is_call = isinstance(value, Call) and value.name != "route"
+        before = self.path.copy()
         code = self.test(value) if is_call else self.value(value)
+        self._go_on_unfound(value, before)
         if self.asked[self.function.name] == INT:
             return as_result(code).text if is_call else as_int(code).text
         if is_call:
@@ -621,8 +646,9 @@ class Translator(Scope):
         return any(each.startswith("branch_route[") for each in routes)
 
     def _assign(self, statement: Assign, rc: Code | None) -> None:
-        self.rc = rc
+        self.rc, before = rc, self.path.copy()
         assign(self, statement)
+        self._go_on_unfound(statement.value, before)
 
     # -- expressions ----------------------------------------------------------------------------
 
