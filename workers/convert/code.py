@@ -218,6 +218,14 @@ def as_bytes(value: Code) -> Code:
     return value
 
 
+def as_bool(test: Code) -> Code:
+    """A condition as a value, where it would give a match, a list or a text."""
+    is_plain = test in (TRUE, FALSE) or test.level in (COMPARED, NEGATED)
+    if test.text.startswith("missing(") or (is_plain and test.kind == BOOL):
+        return test
+    return Code(f"bool({test.text})", BOOL)
+
+
 def as_int(value: Code) -> Code:
     """The same value as a number."""
     if value.kind in (INT, BOOL):

@@ -22,6 +22,7 @@ from workers.convert.code import (
     TEXT,
     TRUE,
     Code,
+    as_bool,
     as_bytes,
     as_int,
     both,
@@ -140,14 +141,18 @@ def _compared(scope: Scope, value: Binary) -> Code:
         return method_in(scope, asked)
     left_word = value.left.text if isinstance(value.left, Literal) else ""
     right_word = value.right.text if isinstance(value.right, Literal) else ""
-    if left_word in ("af", "src_ip") and scope.function.context == REPLY:
+    is_sender = left_word in ("af", "src_ip") or (text_of(value.left), right_word) == (
+        "$si",
+        "myself",
+    )
+    if is_sender and scope.function.context == REPLY:
         return scope.missing(text_of(value), "who has answered: reply.target", SAFETY)
     if right_word == "myself":
         return _ours(scope, text_of(value.left))
     if left_word == "af":
         among = "in" if right_word.upper() == "INET6" else "not in"
         return Code(f'b":" {among} request.source.host', BOOL, COMPARED)
-    if left_word in ("src_ip", "dst_ip"):
+    if left_word == "dst_ip" or (left_word == "src_ip" and value.sign != "=~"):
         return _from_network(scope, value)
     is_route = isinstance(value.left, Call) and value.left.name == "route"
     left = condition(scope, value.left) if is_route else scope.value(value.left)
@@ -295,9 +300,13 @@ def _ours(scope: Scope, word: str) -> Code:
         return Code("request.is_from_us", BOOL)
     if word == "dst_ip":
         return TRUE
-    if word == "src_ip":  # a server beside this one, at another port
+    if word in ("src_ip", "$si"):  # a server beside this one, at another port
         return Code("request.source.host in [each[0] for each in LISTENERS]", BOOL, COMPARED)
-    return Code("request.is_for_us", BOOL) if word == "to_uri" else is_for_us(scope)
+    if word in ("uri", "uri:host", "$ru", "$rd"):
+        return is_for_us(scope)
+    if word in ("to_uri", "$tu", "$td"):
+        return Code("request.is_for_us", BOOL)
+    return scope.missing(f"{word} == myself", "whether a name is one of our domains", SAFETY)
 
 
 def _from_network(scope: Scope, value: Binary) -> Code:
@@ -331,12 +340,12 @@ def value_of(scope: Scope, value: Expression) -> Code:
         return call_route(scope, value, INT) if value.name == "route" else called(scope, value)
     if isinstance(value, Unary):
         if value.sign in ("!", "defined"):
-            return condition(scope, value)
+            return as_bool(condition(scope, value))
         number = as_int(scope.value(value.value))
         sign = {"-": "-", "~": "~"}.get(value.sign, "")
         return Code(f"{sign}{number.within(ATOM)}", INT) if sign else number
     if value.sign in ("&&", "||") or value.sign in _COMPARES:
-        return condition(scope, value)
+        return as_bool(condition(scope, value))
     if value.sign == "+":
         summands = _summands(value)
         parts = [scope.value(each) for each in summands]

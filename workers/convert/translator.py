@@ -9,6 +9,7 @@ from workers.convert.assignments import as_result, assign
 from workers.convert.called_routes import ANCHOR, call_route
 from workers.convert.choices import ANSWERS_503, remark_on, with_choices
 from workers.convert.code import (
+    ADDED,
     ANY,
     BOOL,
     FALSE,
@@ -618,7 +619,7 @@ class Translator(Scope):
             return code.text if code.kind == BOOL else f"bool({code.text})"
         if re.fullmatch(r"-?\d+", code.text):
             return str(int(code.text) > 0)
-        return f"{as_int(code).text} > 0"
+        return f"{as_int(code).within(ADDED)} > 0"
 
     def exit(self, drops: bool = False) -> None:
         """The script ends; a caller whom nobody has answered gets nothing."""
