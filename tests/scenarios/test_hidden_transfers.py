@@ -232,3 +232,19 @@ def test_the_session_of_who_is_moved_counts_from_there(
     assert flow.run(["reply bob 200 BYE", f"wait {seconds - 1}", "sweep"])[1:] == []
     heard = [line.split()[2] for line in flow.run(["wait 1", "sweep"]) if "carrier <-" in line]
     assert heard == then.split()
+
+
+def test_a_session_is_refreshed_while_the_new_party_rings(tmp_path: Path) -> None:
+    """That of who is to be moved; who transfers may be gone."""
+    flow = Flow(tmp_path)
+    timer = "Allow: UPDATE|Supported: timer|Session-Expires: 120;refresher="
+    flow.run(["world policy=stands_and_transfers dialogs=100", *SET_UP[:3]])
+    flow.run([f'invite carrier bob headers="{timer}uas"', f'reply bob 200 headers="{timer}uac"'])
+    flow.run(["ack carrier", "wait 50"])
+    flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@example.com>|Refer-Sub: false"'])
+    assert flow.run(["wait 0", "reply carol 180", "bye bob", "wait 9", "sweep"])[3:] == []
+    for seconds in (1, 60):
+        (refresh,) = flow.run([f"wait {seconds}", "sweep"])[1:]
+        assert refresh.startswith("carrier <- UPDATE")
+        assert flow.run(["reply carrier 200 UPDATE", "sweep"])[1:] == []
+    expect(flow, *MOVED)

@@ -16,7 +16,7 @@ from proxy.dialog import layout as at
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.due import Intervals, Ping, end_due, has_waited, next_due, pings_due, presume_ack
-from proxy.dialog.joint import is_own_leg, is_there, open_end
+from proxy.dialog.joint import is_own_leg, is_there, open_end, plan_in
 from proxy.dialog.numbering import take_number
 from proxy.dialog.session_timers import note_refresh, timers_of
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
@@ -86,6 +86,7 @@ class OwnRequests:
         if reason:
             self.end(dialog, reason)
         elif record.plan or has_waited(record, self.worker.wall):
+            self._keep_session(dialog, pings_due(record, self.worker.wall, self.intervals))
             self.joints.look(dialog)
         elif record.due <= self.worker.wall:
             self._ping(dialog, pings_due(record, self.worker.wall, self.intervals))
@@ -168,6 +169,16 @@ class OwnRequests:
             leg = record.callee(tag)
             if leg is not None:
                 self._send_ping(record, leg, ping, number, since)
+
+    def _keep_session(self, dialog: Dialog, pings: list[Ping]) -> None:
+        """Refresh the session of who is being transferred, for the new party may ring for minutes.
+
+        By UPDATE alone: a re-INVITE would cross those of the transfer, or undo them.
+        """
+        plan = plan_in(dialog.payload)
+        refresh = None if plan is None else Ping(not plan.is_caller, "UPDATE")
+        if refresh is not None and refresh in pings:
+            self._ping(dialog, [refresh])
 
     def _send_ping(
         self, record: DialogRecord, leg: Leg, ping: Ping, number: int, since: int
