@@ -14,6 +14,7 @@ from loadtests.nodes.servers import wait_for
 from loadtests.phones.phone import Phone
 from tests.storage.calling import POLICY, SETTINGS, Call
 from tests.storage.conftest import MakeNode, Rows, Sides
+from tests.unit.workers.conftest import without_rights
 from workers.storage.call_records import Place, unread
 from workers.storage.setup import create
 
@@ -117,3 +118,21 @@ def test_a_new_database_gets_the_calls_of_the_last_files(tmp_path: Path) -> None
         os.utime(tmp_path / f"cdr.{number}", (9 - number, 9 - number))  # as logrotate counts
     found, _ = unread(tmp_path / "cdr", None)
     assert [each["did"] for each in found] == ["2"]
+
+
+def test_what_others_leave_beside_the_file_holds_up_no_call_and_repeats_none(tmp_path, monkeypatch):
+    """A copy of an old one, a file that is closed to us, and what is no file."""
+    files = {"cdr.2": "ab", "cdr.1": "c", "cdr.old": "a", "cdr.root": "x", "cdr": "de"}
+    for number, (name, calls) in enumerate(files.items()):
+        (tmp_path / name).write_text("".join(f'{{"did": "{each}"}}\n' for each in calls))
+        (tmp_path / name).chmod(0 if name == "cdr.root" else 0o644)
+        os.utime(tmp_path / name, (number, number))
+    (tmp_path / "cdr.d").mkdir(), (tmp_path / "cdr.link").symlink_to("gone")
+    tmp_path.chmod(0o755)
+    monkeypatch.chdir(tmp_path)
+    place, calls = None, ""
+    for _ in range(5):
+        with without_rights():
+            found, place = unread(Path("cdr"), place)
+        calls += "".join(each["did"] for each in found)
+    assert calls == "abcde"

@@ -7,6 +7,7 @@ and a database that was away gets what it lacks.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping
 from itertools import groupby
 from pathlib import Path
@@ -56,16 +57,24 @@ def unread(path: Path, place: Place | None) -> tuple[list[Detail], Place | None]
 
 
 def _files(path: Path) -> list[tuple[str, Path]]:
-    """The file and those renamed last, the oldest first, each by the first call in it."""
-    beside = sorted(path.parent.glob(f"{path.name}?*"), key=lambda each: each.stat().st_mtime_ns)
-    found = []
+    """The file and those renamed last, the oldest first, each by the first call in it.
+
+    A copy stands right behind what it was made of: elsewhere it would lead back, again and again.
+    """
+    beside = [
+        each
+        for each in path.parent.glob(f"{path.name}?*")
+        if each.is_file() and os.access(each, os.R_OK, effective_ids=True)  # else not ours
+    ]
+    beside.sort(key=lambda each: each.stat().st_mtime_ns)
+    found: dict[str, list[Path]] = {}
     for file in (*beside[-RENAMED:], path):
         if file.is_file():
             with file.open("rb") as opened:
                 first = _detail(opened.readline())
             if first:
-                found.append((str(first["did"]), file))
-    return found
+                found.setdefault(str(first["did"]), []).append(file)
+    return [(name, file) for name, alike in found.items() for file in alike]
 
 
 def _detail(line: bytes) -> Detail:
