@@ -92,7 +92,10 @@ class Asker:
         )
         headers = {"User-Agent": AGENT, "Accept-Encoding": "identity"}
         async with aiohttp.ClientSession(
-            connector=connector, headers=headers, auto_decompress=False
+            connector=connector,
+            headers=headers,
+            auto_decompress=False,
+            cookie_jar=aiohttp.DummyCookieJar(),  # what one call is told is not another's
         ) as session:
             self.session = session
             while not self.ended.is_set():

@@ -136,6 +136,8 @@ def test_it_lives_unpacks_nothing_and_ends_without_waiting_for_a_web_server(play
         while len(beats) < 2 or asker.tasks:
             await asyncio.sleep(0)
         assert asker.session.connector.limit == 2 + 3, "no look-up waits for a push"
+        asker.session.cookie_jar.update_cookies({"session": "of another call"})
+        assert not len(asker.session.cookie_jar)
         asker.tasks.add(endless := asyncio.create_task(asyncio.Event().wait()))
         os.eventfd_write(stop, 1)
         assert (await serving, endless.cancelled()) == (0, True)
