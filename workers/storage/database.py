@@ -229,6 +229,7 @@ def make_engine(url: URL, reading: bool = False, longest_s: int = LONGEST_CALL_S
 def _sqlite_engine(url: URL, reading: bool, _: int) -> Engine:
     engine = create_engine(url, poolclass=NullPool)
     event.listen(engine, "connect", _prepare_sqlite_reader if reading else _prepare_sqlite)
+    event.listen(engine, "begin", _unbind)
     event.listen(engine, "begin", _begin_deferred if reading else _begin_immediate)
     return engine
 
@@ -285,6 +286,12 @@ def _prepare_sqlite_reader(connection: Any, _record: Any) -> None:
     connection.text_factory = _lenient
     for pragma in ("query_only=1", f"busy_timeout={SQLITE_BUSY_MS}"):
         connection.execute(f"PRAGMA {pragma}")
+
+
+def _unbind(connection: Connection) -> None:
+    """Forget how long the last query might take: that may be over, and would end a BEGIN."""
+    driver: Any = connection.connection.driver_connection
+    driver.set_progress_handler(None, 0)
 
 
 def _begin_deferred(connection: Connection) -> None:

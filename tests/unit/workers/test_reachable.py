@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+import time
 from collections.abc import Callable
 from math import inf
 from typing import Any
@@ -189,6 +190,47 @@ def test_what_may_have_been_written_is_not_written_again():
         database.transaction(lambda _: done.append(1))
     assert done == [1]
     database.close()
+
+
+@pytest.mark.parametrize("reading", [False, True])
+def test_the_time_that_one_query_had_is_not_that_of_the_next(monkeypatch, reading):
+    """SQLite looks at the clock in a BEGIN as well, once in some thousand."""
+    monkeypatch.setattr(database_module, "SQLITE_STEPS", 1)
+    database = Database("sqlite://", Told(), reading)  # type: ignore[arg-type]
+    database.transaction(lambda each: database.bound(each, 60.0, 1), asks=True)
+    later = time.monotonic() + 61
+    monkeypatch.setattr(database_module, "TRUSTED_S", inf)
+    monkeypatch.setattr(time, "monotonic", lambda: later)
+    assert database.fetch(text("SELECT 1")) == [(1,)]
+    database.close()
+
+
+def test_who_loses_again_and_again_pauses_ever_longer_and_by_chance(monkeypatch):
+    """Or two servers that lock each other's rows meet each time."""
+    draws, pauses = iter((1.0, 1.0, 0.5, 1.0, 1.0)), []
+    monkeypatch.setattr("random.random", lambda: next(draws))
+    monkeypatch.setattr(time, "sleep", pauses.append)
+    test_what_went_wrong_by_chance_is_done_again([DEADLOCK] * 9, False, 5, 4, Unavailable)
+    assert pauses == [0.01, 0.02, 0.02, 0.08]
+
+
+@pytest.mark.parametrize(("unused_s", "connections"), [(29, 1), (31, 2)])
+def test_a_connection_that_a_firewall_may_have_forgotten_is_not_tried(
+    monkeypatch, unused_s, connections
+):
+    database, made = Database("sqlite://", Told()), []  # type: ignore[arg-type]
+    event.listen(database.engine, "connect", lambda *_: made.append(1))
+    for now in (1_000, 1_020, 1_020 + unused_s):
+        monkeypatch.setattr(time, "monotonic", lambda now=now: now)
+        database.fetch(text("SELECT 1"))
+    assert len(made) == connections
+    database.close()
+
+
+def test_a_server_that_has_fallen_silent_is_not_waited_for_twice(monkeypatch):
+    """The process would be taken for hung."""
+    monkeypatch.setattr(database_module, "CONNECT_S", 0)
+    test_what_went_wrong_by_chance_is_done_again([LOST], False, 1, 0, Unavailable)
 
 
 def test_a_file_survives_a_power_cut_and_has_one_writer(tmp_path):
