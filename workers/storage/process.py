@@ -167,14 +167,29 @@ class Queries:
         urls = [each.url.render_as_string(hide_password=False) for each in self.databases]
         readers = [ReadOnlyDatabase(url, log) for url in urls]
         writers = [ChangedDatabase(url, log) for url in urls]
+        mine = [each.database for each in readers] + [each.database for each in writers]
+        databases = list(zip(mine, 2 * list(self.databases), strict=True))
         while True:
-            job = self.jobs.get()
+            job = self.next_job(databases)
             left = job.until - time.monotonic()
             if left > 0:  # else nobody waits for it any more
                 changes = job.question.kind == Kind.CHANGE
                 answer = self.change(writers, job, left) if changes else None
                 self.done.put((job.question, *(answer or self.answer(readers, job, left))))
                 add_to(self.wake_fd)
+
+    def next_job(self, databases: list[tuple[Database, Database]]) -> Job:
+        """Wait for one, and see meanwhile whether databases are back: each beside the loop's own.
+
+        Else the first query would fail that comes after they were away, however much later.
+        """
+        while True:
+            away = [(each, own) for each, own in databases if each.breaker.failures]
+            for each, own in away:
+                if own.breaker.allowed:
+                    each.is_well()
+            with suppress(queue.Empty):
+                return self.jobs.get(timeout=RETRY_S if away else None)
 
     def answer(
         self, readers: list[ReadOnlyDatabase], job: Job, seconds: float
@@ -395,6 +410,9 @@ class StorageProcess:
         self.gateways.look(now)
         if now >= self.status_at:
             self.status_at = now + STATUS_S
+            for store in self.stores.stores:
+                if store not in self.stores.active:
+                    store.database.is_well()  # no question has to fail to find out that it is back
             self.report()
         more = self.users.tick(int(time.time())) or self.stores.look_on()
         more = self.call_records.tick(now) or more

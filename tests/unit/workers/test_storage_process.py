@@ -6,7 +6,7 @@ import os
 import select
 import sqlite3
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from copy import copy
 from math import inf
@@ -51,6 +51,7 @@ from proxy.storage.kinds import (
 )
 from proxy.storage.status import settled
 from proxy.versions.hlc import HybridClock
+from tests.process.process_harness import wait_for
 from tests.storage.test_stored_dialogs import opensips_row
 from tests.unit.dialog.calling import invite, response, within
 from tests.unit.storage.test_shared_records import MemoryStore, Server
@@ -573,13 +574,60 @@ def test_calls_are_written_when_the_file_says_and_at_the_end(storage, found):
     assert storage.users("dialog", "callid") == {"call-1"}
 
 
-def test_the_answer_to_a_query_waits_for_no_other_event(storage):
+@pytest.fixture
+def query(storage: Storage, monkeypatch) -> Iterator[Callable[[Kind, Fields], Part]]:
+    """What one thread answers to a policy; the answer waits for no other event."""
+    monkeypatch.setattr(process, "THREADS", 1)
     bell = storage.process.queries.wake_fd = os.eventfd(0)
-    storage.ask(Kind.QUERY, *encode_query("SELECT 1, NULL", {}, 3.0))
-    poller = select.poll()  # which takes any descriptor, however many are open
-    poller.register(bell, select.POLLIN)
-    assert poller.poll(20_000)
+
+    def ask(kind: Kind, fields: Fields) -> Part:
+        if kind != Kind.SUBSCRIBER:
+            fields[0] = b"600000"  # milliseconds: more than a policy may give, and than it takes
+        storage.process.handle([encode_question(StorageQuery(kind, 1, 17, fields))])
+        assert kind == Kind.SUBSCRIBER or os.eventfd_read(bell) == 1
+        storage.turn()
+        came = [data for *_, data in storage.child.tables.inbox(1).pop(99)]
+        (part,) = (decode_part(data[1:]) for data in came if data[0] == InternalMessage.ANSWER)
+        return part
+
+    yield ask
     os.close(bell)
+
+
+def test_a_policy_reads_what_it_has_changed_and_changes_nothing_by_reading(storage, query):
+    storage.execute("CREATE TABLE t (a, b, c, d)")
+    values = {"a": "Zoë", "b": 7, "c": 0.5, "d": None}
+    change = encode_change("INSERT INTO t VALUES (:a, :b, :c, :d)", values, 1.0)
+    assert query(Kind.CHANGE, change) == Part(17, Status.ANSWERED, False, [[b"count"], [b"1"]])
+    hidden = encode_query("WITH x AS (SELECT 1) DELETE FROM t RETURNING a", {}, 1.0)
+    assert query(Kind.QUERY, hidden) == Part(17, Status.FAILED, False, [])
+    read = query(Kind.QUERY, encode_query("SELECT * FROM t WHERE b = :b", {"b": 7}, 1.0))
+    assert read.rows == [[b"a", b"b", b"c", b"d"], ["Zoë".encode(), b"7", b"0.5", None]]
+
+
+@pytest.mark.parametrize("settings", [{"mode": "single-instance-no-db", "auth": True}])
+def test_the_first_who_asks_a_database_that_is_back_gets_an_answer(storage, query, monkeypatch):
+    """It may be hours later, and a call depends on it."""
+    monkeypatch.setattr("workers.storage.reachable.FIRST_DELAY_S", 0.0)
+    monkeypatch.setattr(process, "RETRY_S", 0.01)
+    storage.ask(Kind.SET_DATABASE, 1, 0, 0)
+    file, away = Path(storage.process.stores.databases[0].url.database), []
+    went_away = Database.went_away
+    monkeypatch.setattr(Database, "went_away", lambda *at: away.append(at[0]) or went_away(*at))
+
+    def answers() -> set[int]:
+        return {
+            query(Kind.QUERY, encode_query("SELECT 1", {}, 1.0)).status,
+            query(Kind.CHANGE, encode_change("DELETE FROM location", {}, 1.0)).status,
+            query(Kind.SUBSCRIBER, [b"alice", b"example.com"]).status,
+        }
+
+    kept = file.rename(file.with_suffix(".kept"))
+    file.mkdir()
+    assert answers() == {Status.UNAVAILABLE}
+    file.rmdir(), kept.rename(file)
+    wait_for(lambda: storage.turn(1) or all(each._probe for each in away))
+    assert answers() == {Status.ANSWERED}
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
