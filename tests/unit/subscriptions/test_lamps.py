@@ -145,6 +145,24 @@ def test_no_lamp_shows_a_caller_whom_the_policy_has_hidden(tmp_path):
     assert b"sip:101" not in body
 
 
+def test_calls_that_are_read_anew_are_known_and_only_watched_ones_are_asked_about(tmp_path):
+    """The notifier begins anew when it has missed changes."""
+    office = Office(tmp_path, "101", "102", "103", "104")
+    office.subscribe("103", "102")
+    for both in (("101", "102"), ("103", "104")):
+        ring(office, *both), answer(office, *both)
+    calls = office.notifier.calls
+    calls.clear()
+    assert calls.of(b"102@example.com", {}) == []
+    for key, payload in office.world.dialog_table.scan(0, 9)[0]:
+        office.notifier.called(calls.read(key, payload), office.world.now)
+    office.notifier.question()
+    office.turn(0.2)
+    assert office.phones["103"].lamps == {"102": "confirmed"}
+    last = [office.phones[name].received[-1].method for name in ("102", "104")]
+    assert last == ["OPTIONS", "ACK"]
+
+
 def test_a_watcher_behind_another_proxy_is_told_by_way_of_it(office):
     proxy = office.phones["101"]
     route = "<sip:192.0.2.1;lr>, <sip:192.0.2.9;lr>"
