@@ -179,9 +179,12 @@ def encode_value(value: Value) -> bytes | None:
         raise TypeError(f"a value is text, bytes, a number or None, not {value!r}")
     if isinstance(value, bytes):
         text, kind = value, b"s"
+    elif isinstance(value, str):  # of a subclass too, whatever its str() says
+        text, kind = value.encode("utf-8", "replace"), b"s"
+    elif isinstance(value, int):
+        text, kind = b"%d" % value, b"i"
     else:
-        kind = {str: b"s", int: b"i", float: b"f"}[type(value)]
-        text = str(value).encode("utf-8", "replace")
+        text, kind = b"%r" % float(value), b"f"
     if len(text) > SQL_VALUE_BYTES:
         raise ValueError(f"a value of a query has at most {SQL_VALUE_BYTES} bytes")
     return kind + text

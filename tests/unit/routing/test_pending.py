@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import textwrap
 from collections.abc import Callable
+from enum import Enum
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
@@ -464,6 +466,12 @@ def test_values_travel(value):
     assert (seconds, statement) == (0.25, "with x SELECT :a")
     assert found == (value.decode("utf-8", "replace") if isinstance(value, bytes) else value)
     assert type(found) is (str if isinstance(value, bytes) else type(value))
+
+
+def test_a_member_of_an_enumeration_travels_as_its_value():
+    for member in (HTTPStatus.GONE, Enum("Tariff", {"FLAT": "flat"}, type=str).FLAT):
+        found = decode_query(encode_query("SELECT :a", {"a": member}, 1.0))[2]["a"]
+        assert (found, type(found)) == (member.value, type(member.value))
 
 
 @pytest.mark.parametrize("fields", [[], [b"1"], [None, b"x"], [b"x", b"y"], [b"1", b"x", b"n"]])
