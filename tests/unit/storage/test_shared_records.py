@@ -397,6 +397,24 @@ def test_who_always_loses_against_others_leaves_it_for_the_next_turn(make_networ
     assert (node.write(), [*node.mirror.pending]) == (False, [b"alice@example.com"])
 
 
+def test_a_phone_that_registers_while_a_document_is_merged_is_not_lost(make_network, monkeypatch):
+    network, commit = make_network(), shared_records.commit_record
+    one, other = network.nodes
+    network.settle()
+    network.through = False
+
+    def come_between(*change: Any) -> bool:
+        monkeypatch.setattr(shared_records, "commit_record", commit)
+        network.register(other, "u0", True, "<sip:here@192.0.2.7>")
+        return commit(*change)
+
+    network.register(one, "u0", True, "<sip:there@192.0.2.7>"), one.write()
+    monkeypatch.setattr(shared_records, "commit_record", come_between)
+    other.mirror.hear()
+    found = {each.contact for each in decode(other.table.snapshot(b"u0@example.com")[0])}
+    assert found == {b"sip:here@192.0.2.7", b"sip:there@192.0.2.7"}
+
+
 def test_a_document_says_who_and_until_when():
     binding = Binding(b"sip:alice@192.0.2.7", b"call", 1)
     binding.version, binding.origin = 5 << 16, 1

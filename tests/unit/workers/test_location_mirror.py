@@ -21,6 +21,7 @@ from proxy.versions.hlc import HybridClock
 from tests.unit.workers.test_live_settings import with_one
 from workers.child import Child
 from workers.settings.sections import Config
+from workers.storage import location_mirror
 from workers.storage.database import Database
 from workers.storage.database_clock import DatabaseClock
 from workers.storage.followed_table import SPARE_NOTES
@@ -334,6 +335,42 @@ def test_what_is_written_while_rows_are_read_again_is_not_missing(mirror, editor
     while mirror.look_on():
         pass
     assert not mirror.pending
+
+
+@pytest.mark.parametrize(
+    ("event_", "found"),
+    [("loaded", "abc"), ("removal heard", "bc"), ("removed while we were stopped", "bc")],
+)
+def test_a_phone_that_registers_in_the_same_instant_is_not_lost_nor_is_the_news(
+    mirror, child, editor, monkeypatch, event_, found
+):
+    """A worker comes between the look at a record and its change."""
+    table, name = mirror.table, "commit_record" if event_ == "removal heard" else "commit_bindings"
+    commit = getattr(location_mirror, name)
+
+    def come_between(*change: object) -> bool:
+        monkeypatch.setattr(location_mirror, name, commit)
+        editor.add(AOR, phone(b"sip:c@h"), NOW, (NOW + 9) * 1_000)
+        return commit(*change)
+
+    for contact in (b"sip:a@h", b"sip:b@h"):
+        editor.add(AOR, phone(contact), NOW, NOW * 1_000)
+    write(mirror)
+    monkeypatch.setattr(location_mirror, name, come_between)
+    if event_ == "loaded":
+        table.commit(AOR, table.snapshot(AOR)[1], None, 0, 0)
+    elif event_ == "removal heard":
+        gone = tombstone_of(phone(b"sip:a@h"), NOW, 8)
+        gone.version = version_at(NOW + 2)
+        mirror.database.transaction(lambda each: mirror.removals.write(each, [(AOR, gone)]))
+    else:
+        deleted = text("DELETE FROM location WHERE contact = 'sip:a@h'")
+        mirror.database.transaction(lambda each: each.execute(deleted))
+        monkeypatch.setattr("workers.storage.mirror.left_since", lambda *_: version_at(NOW + 2))
+    mirror.compare()
+    written = write(mirror)
+    there = sorted(each.contact.decode() for each in stored(child) if not each.flags & REMOVED)
+    assert there == written == [f"sip:{each}@h" for each in found]
 
 
 def test_a_row_that_meets_a_record_that_somebody_holds_is_named_and_stays(

@@ -62,6 +62,7 @@ from workers.cached_answers import cache_of
 from workers.child import Child
 from workers.dialogs import tracker_of
 from workers.internal_messages import InternalMessage
+from workers.settings.gateways import GatewaySetSettings
 from workers.settings.node import NodeSettings
 from workers.settings.phones import RegistrarSettings
 from workers.settings.registrar_rules import rules_of
@@ -679,6 +680,19 @@ def test_what_others_have_ended_while_this_server_was_stopped_has_ended(storage,
     assert (tables.location.count, tables.dialogs.count) == (len(left) + 1, len(left))
 
 
+def test_a_reload_that_adds_a_table_of_gateways_holds_when_that_is_read(storage):
+    child, reloaded = storage.child, copy(storage.child)
+    added = {"routes": GatewaySetSettings(table="dispatcher")}
+    reloaded.config = child.config.model_copy(update={"gateways": added})
+    assert child.prepare(reloaded) is None
+    storage.turn(), storage.process.gateways._thread.join()
+    commit, child.config = child.prepare(reloaded), reloaded.config
+    commit(), storage.turn(), storage.process.gateways._thread.join()
+    assert child.tables.gateways.generation == 1, "once"
+    storage.ask(Kind.GATEWAYS), storage.process.gateways._thread.join()
+    assert child.tables.gateways.generation == 2
+
+
 @pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
 def test_a_reload_holds_for_phones_that_are_in_the_database_alone(storage):
     child, here, granted = storage.child, Address.parse(b"127.0.0.1", 5070).sockaddr, []
@@ -748,6 +762,25 @@ def test_what_opensips_has_changed_in_a_call_of_ours_counts_and_the_rest_stays(s
     assert (after.timeout_at - 7, after.created_ms) == (before.timeout_at, before.created_ms)
     assert (after.counter, after.version > before.version) == (before.counter, True)
     assert sum("row not loaded table=dialog key=theirs-2" in line for line in lines) == 1
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}])
+def test_a_call_that_ends_while_its_row_is_loaded_has_ended(storage, monkeypatch):
+    tracker, table, encode = storage.call(), storage.child.tables.dialogs, dialog_mirror.encode
+    storage.play(1)
+    (call,) = (decode_call(*each) for each in table.scan(0, 99)[0])
+    call.version += 1  # by another node
+    storage.execute("DELETE FROM dialog"), storage.put(dialog_row(call))
+
+    def come_between(record: DialogRecord) -> bytes:
+        monkeypatch.setattr(dialog_mirror, "encode", encode)
+        tracker.store.set_time(time.time_ns() // 1_000_000 + 1_000)
+        assert tracker.find(within(b"BYE", 2)).hung_up(2, 200)
+        return encode(record)
+
+    monkeypatch.setattr(dialog_mirror, "encode", come_between)
+    storage.ask(Kind.SYNC_DIALOGS)
+    assert (dialog_mirror.encode, storage.users("dialog", "callid")) == (encode, set())
 
 
 CALLS = [  # whose each is, when it began, and when its row was written
