@@ -66,6 +66,16 @@ def test_another_token_is_another_phone_or_the_same_contact(phones):
     assert sorted(each.later[PUSH] for each in phones.bindings()) == [TOKEN + b"ee", TOKEN + b"ff"]
 
 
+def test_each_contact_of_a_request_has_its_own_token(phones):
+    phones.register(contact(), contact(b"10.1.1.1:5080", PARAMS + b"ff"), EXPIRES)
+    assert [each.later[PUSH] for each in phones.bindings()] == [TOKEN, TOKEN + b"ff"]
+
+
+def test_who_refuses_nobody_for_a_brief_time_makes_no_exception(phones):
+    phones.use(push=PushRules((b"apns",), WEEK), short_expires="raise")
+    assert phones.register(contact(), b"Expires: 259").status == 200
+
+
 def test_a_phone_with_a_token_may_have_two_flows(phones):
     for number in (1, 2):
         flow = b';+sip.instance="<urn:uuid:1>";reg-id=%d' % number
@@ -117,6 +127,7 @@ def test_a_removal_from_elsewhere_is_known_by_the_instance_or_token(
     ("params", "token"),
     [
         (PARAMS.replace(b"pn-param", b"PN-Param").replace(b"pn-prid", b"Pn-PRID"), TOKEN),
+        (PARAMS + b"==;PN-Silent=1", TOKEN + b"=="),
         (PARAMS.replace(b".voip", b"%2Evoip"), TOKEN.replace(b".voip", b"%2Evoip")),
         (b";pn-param=TEAM.com.example;pn-prid=00fc13ad", None),  # of which service?
         (b";app-id=1;pn-type=apple;pn-tok=AB12;pn-msg-str=a;pn-call-str=b", b"apns 1 AB12"),

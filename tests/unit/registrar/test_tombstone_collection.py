@@ -84,6 +84,22 @@ def test_then_the_oldest(table):
     assert versions(table) == list(range(11, SHARE + 11))
 
 
+def test_what_was_seen_of_a_crowd_that_has_gone_counts_no_more(table):
+    for number in range(1, SHARE + 11):
+        bury(table, number)
+    graves = TombstoneCollector(table)
+    graves.tick(0, 10 * CAPACITY), graves.tick(0, 1)
+    assert graves.under_way
+    for number in versions(table):
+        key = b"gone%d@x" % number
+        table.commit(key, table.snapshot(key)[1], None, 0, 0)
+    assert (graves.tick(0, 1), graves.under_way) == (0, False)
+    for number in range(1, SHARE + 3):
+        bury(table, number)
+    assert [graves.tick(0, 10 * CAPACITY) for _ in range(2)] == [0, 2]
+    assert versions(table) == list(range(3, SHARE + 3))
+
+
 def test_the_last_of_the_room_is_for_phones(table):
     for number in range(ALL - 5):
         register(table, number)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -112,6 +113,8 @@ def test_who_guesses_does_not_keep_the_database_busy(here: GuardedWorld, alice: 
 
 
 def test_who_guesses_is_in_the_log(here: GuardedWorld) -> None:
+    noted: list[str] = []
+    here.worker.toolbox.bans = SimpleNamespace(note_wrong_password=noted.append)
     for user in (b"alice", b"nobody"):
         assert Phone(here, user, b"guess").register() == 401
     guesser = Phone(here, b"alice", b"guess")
@@ -126,6 +129,7 @@ def test_who_guesses_is_in_the_log(here: GuardedWorld) -> None:
         {**who, "user": b"alice@else.example", "reason": "no such user"},
     ]
     assert here.count("sipherd:refusals_password") == 3
+    assert noted == 3 * [PHONE.host.decode()], "who does it too often is banned"
 
 
 def test_who_wants_what_is_not_for_him_is_in_the_log(here: GuardedWorld) -> None:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from itertools import product
 from pathlib import Path
 
 import pytest
 
-from proxy.routing.auth.user_questions import URIS
+from proxy.routing.auth.user_questions import URIS, AliasQuestion, SubscriberQuestion, UrisQuestion
 from proxy.routing.policy.request import Request
 from proxy.sip.digest import ha1s_of
 from proxy.sip.digest_algorithms import MD5, NAMES
@@ -70,6 +71,31 @@ def test_a_name_may_be_written_with_its_domain(tmp_path, hashed, calculate):
     assert phone.send(headers=line, to=BOB)[-1].status == 403
     stranger = phone.answering(given, nc=3, ha1=ha1, username=b'"alice@example.org"')
     assert phone.send(headers=stranger)[0].status == 401
+
+
+def test_no_answer_about_one_user_is_taken_for_that_about_another():
+    """Namesakes in two domains or realms, and names that begin where a domain ends."""
+    users = list(product((b"alice", b"malice"), (b"a.co", b"a.com")))
+    asked = [kind(*each) for kind in (AliasQuestion, UrisQuestion) for each in users]
+    asked += [
+        SubscriberQuestion(user, realm, domain, use_domain=True, calculate_ha1=True, full_name=full)
+        for (user, domain), realm in product(users, (b"a.co", b"a.com", b"office", b"ma.com"))
+        for full in (b"", user + b"@" + domain)
+    ]
+    assert len({each.key for each in asked}) == len(asked)
+
+
+def test_a_name_may_be_written_with_the_realm_and_be_an_address_of_mail(tmp_path):
+    domains = (b"example.com", b"example.org")
+    here = GuardedWorld(tmp_path, realm=b"example.com", domains=domains, algorithms=(MD5,))
+    here.database.users = {}
+    here.database.rows_of[b"a@mail.example", b"example.com"] = [b"pw", None, None, None]
+    phone, to = (
+        Phone(here, b"a@mail.example@example.com", b"pw"),
+        b"sip:a%40mail.example@example.org",
+    )
+    (given,) = phone.asked(to=to)
+    assert phone.send(headers=phone.answering(given), to=to)[-1].status == 200
 
 
 def test_one_realm_for_two_domains(tmp_path):

@@ -605,7 +605,7 @@ MERGED = [
     ([removed(version=5)], [bound(version=5)], None),  # what was removed does not come back,
     ([removed(version=4)], [bound(version=5)], [bound(version=5)]),  # unless it registered later
     ([removed(b"*", 5)], [bound(version=5), bound(b"sip:2", 4)], None),
-    ([removed(b"*", 5)], [bound(b"sip:2", 6)], [removed(b"*", 5), bound(b"sip:2", 6)]),
+    ([removed(b"*", 5)], [bound(), bound(b"sip:2", 6)], [removed(b"*", 5), bound(b"sip:2", 6)]),
 ]
 # fmt: on
 
