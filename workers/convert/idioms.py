@@ -71,20 +71,20 @@ def with_media(choice: If) -> list[Statement]:
     return sides[0] if anchors(sides[0]) or not anchors(sides[1]) else sides[1]
 
 
-def loses_nothing(choice: If) -> bool:
-    """Whether the side that with_media() leaves out does no more than that one."""
+def loses_nothing(choice: If, jumps: tuple[str, ...]) -> bool:
+    """Whether the side that with_media() leaves out does no more than that one, or these jumps."""
     side = with_media(choice)
-    return _is_media_alone(choice.other if side is choice.then else choice.then)
+    return _is_media_alone(choice.other if side is choice.then else choice.then, jumps)
 
 
-def _is_media_alone(statements: list[Statement]) -> bool:
+def _is_media_alone(statements: list[Statement], jumps: tuple[str, ...]) -> bool:
     for each in statements:
         call = each.value if isinstance(each, Action) else None
         if isinstance(call, Call) and (call.name in MEDIA or is_never_asked(call.name)):
             continue
-        if isinstance(each, If) and _is_media_alone([*each.then, *each.other]):
+        if isinstance(each, If) and _is_media_alone([*each.then, *each.other], jumps):
             continue
-        if not isinstance(each, Jump):
+        if not isinstance(each, Jump) or each.kind not in jumps:
             return False
     return True
 

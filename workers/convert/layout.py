@@ -405,7 +405,12 @@ def is_log(line: str) -> bool:
 
 def only_logs(nodes: Nodes) -> bool:
     """Whether these do nothing but write to the log."""
-    return all(map(is_log, lines_in(nodes))) and not leaves(nodes) and not asks_with_effect(nodes)
+    return all(map(is_log, lines_in(nodes))) and goes_through(nodes)
+
+
+def goes_through(nodes: Nodes) -> bool:
+    """Whether nothing but their lines does anything, and nothing ends within them."""
+    return not leaves(nodes) and not asks_with_effect(nodes)
 
 
 def asks_with_effect(nodes: Nodes) -> bool:

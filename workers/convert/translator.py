@@ -65,6 +65,7 @@ from workers.convert.layout import (
     closes,
     ends,
     flat,
+    goes_through,
     inlined,
     is_log,
     is_short,
@@ -347,10 +348,11 @@ class Translator(Scope):
         if code == TRUE and not other:
             self._folded(statement.other, "the core does it")
         doing = {line for line in lines_in([*then, *other]) if not is_log(line)}
-        if then and other and doing == {ANCHOR}:
+        may_act = does_unknown(code.text) or any(ON_ITS_OWN in each.text for *_, each in asked)
+        acts = may_act or not is_quiet(Code(re.sub(r"missing\(", "(", code.text)))
+        if then and other and doing == {ANCHOR} and not acts and goes_through([*then, *other]):
             then, other, code = [Line(ANCHOR)], [], TRUE  # with whatever flags
             self._forget(asked, read)
-        may_act = does_unknown(code.text) or any(ON_ITS_OWN in each.text for *_, each in asked)
         if "missing(" in code.text and not may_act and only_logs([*then, *other]):
             then = other = []  # what is only said in the log refuses nobody
         if code in (TRUE, FALSE):
@@ -359,7 +361,7 @@ class Translator(Scope):
             self.fork(code, then, other)
             if isinstance(made := self.nodes[-1], Fork):
                 made.acted = acted
-        elif may_act or not is_quiet(Code(re.sub(r"missing\(", "(", code.text))):
+        elif acts:
             self.effect(code)
         else:  # nothing hangs on it
             self._forget(asked, read)
@@ -377,7 +379,9 @@ class Translator(Scope):
     def _arms_by_default(self, statement: If) -> bool:
         """`if (!t_is_set("failure_route")) t_on_failure("X");`: where nothing else is armed."""
         test = statement.test.value if isinstance(statement.test, Unary) else None
-        if not isinstance(test, Call) or test.name != "t_is_set" or len(statement.then) != 1:
+        if not isinstance(test, Call) or test.name != "t_is_set":
+            return False
+        if len(statement.then) != 1 or statement.other:
             return False
         action = statement.then[0]
         call = action.value if isinstance(action, Action) else None
@@ -406,7 +410,9 @@ class Translator(Scope):
         inside = [*statement.then, *statement.other]
         if isinstance(statement.test, Unary) and all(isinstance(each, Jump) for each in inside):
             inside = self.rest
-        return anchors(inside) and loses_nothing(statement)
+        is_harmless = self.function.context == REPLY or self._is_for_a_branch()
+        jumps = ("return", "break", "exit") if is_harmless else ("return", "break")
+        return anchors(inside) and loses_nothing(statement, jumps)
 
     def _folded(self, statements: list[Statement], why: str) -> None:
         if statements:
@@ -490,9 +496,10 @@ class Translator(Scope):
         test, found, refused, below = statement.test, statement.then, statement.other, self.rest
         if isinstance(test, Unary):
             test, found, refused = test.value, refused, found
+        hops = {each if each == "next_hop" else "" for each in self.path.where}
         self.effect(self.test(test))
         chosen = self.path.copy()
-        self.path.change(where="", acted=False)
+        self.path.turn(lambda fact: [fact._replace(where=each, acted=False) for each in hops])
         start = self.path.copy()
         function = self.function
         before, function.unplaced = function.unplaced, None
@@ -563,13 +570,16 @@ class Translator(Scope):
 
     def _switch(self, statement: Switch, rc: Code | None) -> None:
         """Cases as a chain of conditions."""
-        value, chain = statement.value, list[Statement]()
+        value, cases = statement.value, whole_cases(statement)
+        chain = next((body for labels, body in cases if None in labels), [])  # wherever it stands
+        if has_call(value):  # which is called once, however many cases there are
+            value = Variable("$var(switched)")
+            self.statement(Assign(statement.first, statement.first, value, "=", statement.value))
         named = parts(value.text) if isinstance(value, Variable) else None
         if named and named.base in OWN and (kept := self.results.get(name_in(self, named))):
             value, rc = Variable("$rc"), kept  # `$var(rc) = $rc` before
-        for labels, body in reversed(whole_cases(statement)):
+        for labels, body in reversed(cases):
             if None in labels:
-                chain = body
                 continue
             test: Expression | None = None
             for label in labels:
