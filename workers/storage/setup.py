@@ -61,6 +61,12 @@ def make_trigger(connection: Connection) -> list[str]:
     kind = kind_of(connection.dialect)
     if connection.exec_driver_sql(_FOUND[kind].format(name=NAME)).first():
         return []
+    have = {each["name"].lower() for each in inspect(connection).get_columns("subscriber")}
+    if missing := [name for name in OTHERS if name not in have]:  # it would refuse each password
+        return [
+            f"trigger {NAME} not made, for subscriber lacks {missing[0]}:"
+            " `sipherd db upgrade` makes both"
+        ]
     try:
         connection.exec_driver_sql(statement_for(kind))
     except SQLAlchemyError as error:

@@ -63,6 +63,8 @@ def test_a_table_of_another_version(url: str) -> None:
     assert row(url, "ha1") == hashes(b"first")[:1]
     assert "column subscriber.ha1_sha256 is missing" in setup.check(url)
     assert not any("ha1b" in fault for fault in setup.check(url))
+    assert setup.create(url)[-1].endswith("lacks ha1_sha256: `sipherd db upgrade` makes both")
+    change(url, "UPDATE subscriber SET ha1 = 'new'")  # which no trigger stands in the way of
     done = {"column subscriber.ha1b added", "trigger sipherd_one_password made"}
     assert done <= {*setup.upgrade(url)}
     assert setup.check(url) == []
