@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from workers.convert.comparison import compare
+from workers.convert.command import run
 
 SCRIPT = Path("/etc/kamailio/kamailio.cfg")
 PASSWORDS = ("WITH_MYSQL", "WITH_AUTH", "WITH_IPAUTH", "WITH_ALIASDB", "WITH_NAT")
@@ -20,8 +20,8 @@ pytestmark = [
 
 
 @pytest.mark.parametrize("names", [(), PASSWORDS], ids=["open", "passwords"])
-def test_both_do_the_same(names, capsys):
-    is_alike = compare(SCRIPT, dict.fromkeys(names, ""), "kamailio")
+def test_both_do_the_same(names, tmp_path, capsys):
+    status = run(SCRIPT, tmp_path, list(names), "kamailio")
     said = capsys.readouterr().out
     assert "same     a call: bob < INVITE sip:bob@10.77.0.2:5060" in said
-    assert is_alike, said
+    assert status == 0, said

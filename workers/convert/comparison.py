@@ -46,6 +46,7 @@ _SETTING: Final = re.compile(
 )
 _DATABASE: Final = re.compile(r"(?:mysql|postgres|postgresql|sqlite|unixodbc)://[^\"'\s]+")
 _PLACE: Final = re.compile(r"(?<![\d.])(\d{1,3}(?:\.\d{1,3}){3})(?::(\d{4,5}))?(?![\d./])")
+_ANCHOR: Final = re.compile(r"request\.anchor_media\((?:[^()]|\([^()]*\))*\)")
 MOST_PLACES: Final = 100
 MOST_MISSING: Final = 20
 _NUMBER: Final = re.compile(r"\$rU\s*(==|=~)\s*[\"']([^\"'$]+)[\"']")
@@ -191,7 +192,7 @@ def _new(folder: Path, made: Made, plan: dict[str, Any]) -> list[str]:
     settings.setdefault("node", {})["runtime_dir"] = str(folder / "var")
     settings.setdefault("storage", {})["urls"] = [url]
     (folder / "sipherd.toml").write_text(toml_of(settings))
-    policy = re.sub(r"request\.anchor_media\([^)]*\)", "pass", made.files["routing.py"])
+    policy = _ANCHOR.sub("pass", made.files["routing.py"])
     (folder / "routing.py").write_text(policy)
     command = [sys.executable, "-m", "workers"]
     config = ["-c", str(folder / "sipherd.toml")]

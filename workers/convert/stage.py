@@ -49,14 +49,14 @@ class World:
     def received(self) -> list[Datagram]:
         """What the server has sent since, without repetitions."""
         found: list[Datagram] = []
-        quiet = time.monotonic() + QUIET_S
-        last = quiet + LONGEST_S
-        while time.monotonic() < min(quiet, last):
-            ready, _, _ = select.select(self.sockets.values(), [], [], quiet - time.monotonic())
+        last = time.monotonic() + QUIET_S + LONGEST_S
+        while time.monotonic() < last:
+            ready, _, _ = select.select(self.sockets.values(), [], [], QUIET_S)
+            if not ready:
+                break
             for (host, port), each in self.sockets.items():
                 if each not in ready:
                     continue
-                quiet = time.monotonic() + QUIET_S
                 with suppress(ConnectionRefusedError):
                     data = each.recv(BUFFER)
                     if data not in self.seen and is_message(data):

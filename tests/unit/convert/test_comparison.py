@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
+import json
+import os
 import re
 import shutil
+import socket
+import sqlite3
+import tomllib
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -14,10 +20,11 @@ from proxy.routing.policy.request import Request
 from proxy.sip.header_ids import AUTHORIZATION, PROXY_AUTHORIZATION
 from tests.scenarios import policies
 from tests.scenarios.world import World, address
+from workers.convert import command, stage
 from workers.convert.comparison import _example, _old, _plan, _tell, compare
 from workers.convert.conversion import convert
 from workers.convert.preprocessor import Preprocessor
-from workers.convert.scenes import PORT, Datagram, Phones, scenes
+from workers.convert.scenes import NAMES, PORT, Datagram, Phones, scenes
 from workers.convert.stage import _last_words, is_message
 
 SCENES = Path(__file__).parent / "scenes.txt"
@@ -149,9 +156,9 @@ modparam("moon", "phase", 1)
 """
     script.write_text(head + "request_route { exit; }\n")
     plan = {"host": "127.0.0.1", "port": 5070, "domain": "example.com"}
-    command = _old(tmp_path, Preprocessor(script, {}), plan, "kamailio")
-    assert command[1:3] == ["-f", f"{tmp_path}/kamailio.cfg"]
-    assert [*filter(None, Path(command[2]).read_text().split("\n"))] == [
+    words = _old(tmp_path, Preprocessor(script, {}), plan, "kamailio")
+    assert words[1:3] == ["-f", f"{tmp_path}/kamailio.cfg"]
+    assert [*filter(None, Path(words[2]).read_text().split("\n"))] == [
         f'#!define DB "text://{tmp_path}/tables"',
         *("listen=udp:127.0.0.1:5070", "children=1", "log_stderror=yes", 'loadmodule "db_text.so"'),
         f'# modparam("usrloc", "db_url", "text://{tmp_path}/tables")',
@@ -229,3 +236,81 @@ def test_keep_alives_are_no_messages(tmp_path):
     phones = Phones(Server(World(tmp_path)), "example.com")
     assert is_message(phones.request("OPTIONS", "sip:example.com").data)
     assert not is_message(b"\r\n\r\n")
+
+
+def test_our_side_has_the_users_alone_and_a_difference_is_status_1(tmp_path, monkeypatch, capsys):
+    """In place of the network of its own stands a program that keeps what it was given."""
+    told = json.dumps({"opensips": [["a call", ["x"]]], "sipherd": [["a call", []]]})
+    keeps = f'for last; do :; done; cd "${{last%/*}}"; cp -r . {tmp_path}/kept'
+    programs = {"opensips": "", "unshare": "", "setpriv": f"{keeps}; echo '{told}' > told.json"}
+    for name, text in programs.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    (tmp_path / "x.cfg").write_text("""\
+socket=udp:127.0.0.9:5070
+socket=tcp:127.0.0.9:5070
+alias=a.example
+udp_workers=4
+modparam("usrloc", "db_url", "mysql://a:b@127.0.0.9/c")
+modparam("rtpengine", "rtpengine_sock", "udp:127.0.0.9:2223")
+route { rtpengine_offer("codec-mask=all codec-transcode=PCMA"); $rU = NAME; t_relay(); }
+""")
+    assert command.run(tmp_path / "x.cfg", tmp_path / "new", ["NAME='7'"], "opensips") == 1
+    assert capsys.readouterr().out.endswith("1 steps, 1 differ.\n")
+    assert not (tmp_path / "new").exists()
+    kept = tmp_path / "kept"
+    theirs, ours = json.loads((kept / "plan.json").read_text())["commands"].values()
+    folder = Path(ours[-1]).parent
+    assert theirs[:3] == [f"{tmp_path}/opensips", "-f", f"{folder}/opensips.cfg"]
+    assert ours[1:] == ["-m", "workers", "run", "-c", f"{folder}/sipherd.toml"]
+    settings = tomllib.loads((kept / "sipherd.toml").read_text())
+    assert "media" not in settings
+    assert (settings["listen"], settings["workers"]) == ({"udp": ["127.0.0.9:5070"]}, {"udp": 1})
+    assert settings["node"] == {"domains": ["a.example"], "runtime_dir": f"{folder}/var"}
+    assert settings["storage"]["urls"] == [f"sqlite:///{folder}/sipherd.db"]
+    assert '    pass\n    request.change_uri(user="7")\n' in (kept / "routing.py").read_text()
+    with closing(sqlite3.connect(kept / "sipherd.db")) as database:
+        users = database.execute("SELECT username, domain FROM subscriber ORDER BY id").fetchall()
+    assert users == [("alice", "a.example"), ("bob", "a.example")]
+
+
+@pytest.fixture
+def server(monkeypatch):
+    """The socket of a server, with a phone beside it at the same port."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as made:
+        made.bind(("127.77.0.1", 0))
+        monkeypatch.setitem(NAMES, "127.77.0.9", "eve")
+        given = {"EVE": "127.77.0.9", "NAMES": ["127.77.0.9"], "PORT": made.getsockname()[1]}
+        for name, value in {**given, "QUIET_S": 0.02, "LONGEST_S": 60}.items():
+            monkeypatch.setattr(stage, name, value)
+        yield made
+
+
+def test_the_stage_tells_each_message_once_with_its_receiver(server):
+    here, eve, gateway = ((f"127.77.0.{n}", stage.PORT) for n in (1, 9, 50))
+    with closing(stage.World(here, [here, gateway])) as world:
+        one, two = (Phones(world, "a").request("OPTIONS", f"sip:{n}@a").data for n in (1, 2))
+        world.send(stage.EVE, one)
+        assert server.recvfrom(999) == (one, eve)
+        for data, to in ((b"\r\n\r\n", eve), (one, eve), (one, eve), (two, gateway)):
+            server.sendto(data, to)
+        assert sorted(world.received()) == [(*gateway, two), (*eve, one)]
+        server.sendto(two, gateway)
+        assert world.received() == []
+
+
+@pytest.mark.parametrize("answers", [False, True])
+def test_a_server_is_ended_after_the_scenes_or_says_why_not(server, tmp_path, monkeypatch, answers):
+    """It is up once anything comes from it; the scenes themselves need their own network."""
+    plan = {"host": "127.77.0.1", "port": stage.PORT, "places": [], "domain": "a"}
+    plan |= {"numbers": ["1"], "methods": ["INFO"]}
+    monkeypatch.setattr(stage, "scenes", lambda phones, *asked: [phones.domain, *asked])
+    said = Phones(Server(World(tmp_path)), "a").request("OPTIONS", "sip:a").data
+    (tmp_path / "said").write_bytes(said)
+    up = f"echo $$ > pid; cat said > /dev/udp/{stage.EVE}/{stage.PORT}; exec sleep 600"
+    words = ["bash", "-c", up if answers else "echo a; echo b >&2"]
+    told = stage.play(plan, words, tmp_path / "log")
+    assert told == (["a", ["1"], ["INFO"]] if answers else "a / b")
+    assert not (answers and Path("/proc", (tmp_path / "pid").read_text().strip()).exists())
+    stage.World(server.getsockname(), []).close()  # the ports are free again
