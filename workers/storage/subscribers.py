@@ -14,6 +14,7 @@ from proxy.limits.bounds import AOR_BYTES, PASSWORD_BYTES
 from proxy.registrar.domains import Domains, plain_domain
 from proxy.sip.digest import ha1_of, ha1s_of
 from proxy.storage import schema
+from proxy.storage.kinds import field_of
 from workers.storage.query_handlers import is_domain
 from workers.storage.setup import with_database
 
@@ -49,6 +50,8 @@ def add_user(
         columns = {each["name"] for each in inspect(connection).get_columns("subscriber")}
         for missing in hashes.keys() - columns:  # an older table, or a newer one, has fewer
             del hashes[missing]
+        if other := _taken_for(connection, name, domain):
+            raise SipherdError(f"the database cannot tell {name}@{domain} from {other}@{domain}")
         chosen = _is_user(name, domain)
         if connection.execute(update(schema.subscriber).where(chosen).values(hashes)).rowcount:
             return [f"{name}@{domain} has a new password"]
@@ -63,6 +66,8 @@ def remove_user(url: str, name: str, domain: str) -> bool:
     """Delete a user, and the aliases and other names that would lead to nobody; False: no user."""
 
     def work(connection: Connection) -> list[str]:
+        if _taken_for(connection, name, domain):
+            return []
         if not connection.execute(delete(schema.subscriber).where(_is_user(name, domain))).rowcount:
             return []
         have = set(inspect(connection).get_table_names())
@@ -89,6 +94,13 @@ def users(url: str) -> list[str]:
 
 def _is_user(name: str, domain: str) -> ColumnElement[bool]:
     return and_(_user.username == name, is_domain(_user.domain, domain))
+
+
+def _taken_for(connection: Connection, name: str, domain: str) -> str:
+    """Whom else the database finds by a name: it may compare without case, phones and we do not."""
+    found = connection.execute(select(_user.username).where(_is_user(name, domain))).scalars()
+    names = [(field_of(each) or b"").decode("utf-8", "replace") for each in found]
+    return names[0] if names and name not in names else ""
 
 
 def hashes_of(name: str, domain: str, realm: str, password: bytes) -> dict[str, str]:

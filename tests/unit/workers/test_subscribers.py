@@ -143,3 +143,14 @@ def test_a_domain_is_the_same_however_it_is_written(url: str, written: str) -> N
     assert users(url) == ["bob@example.com"]
     change(url, "DROP TABLE uri")  # not every database has it
     assert remove_user(url, "bob", "example.com")
+
+
+def test_a_name_in_other_letters_is_not_that_of_the_user_whom_the_database_finds(url: str) -> None:
+    """MariaDB compares so. Hashes that are made for Bob would lock bob out."""
+    columns = "id INTEGER PRIMARY KEY, username COLLATE NOCASE, domain, password, ha1"
+    change(url, f"CREATE TABLE subscriber ({columns})")
+    add_user(url, "bob", "example.com", "example.com", "first")
+    with pytest.raises(SipherdError, match=r"cannot tell Bob@example\.com from bob@example\.com"):
+        add_user(url, "Bob", "example.com", "example.com", "second")
+    assert not remove_user(url, "Bob", "example.com")
+    assert row(url, "username, ha1") == ["bob", hashes(b"first")[0]]
