@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from typing import Final
+from functools import reduce
+from typing import Final, NamedTuple
 
 from workers.convert.assignments import as_result, assign
 from workers.convert.called_routes import ANCHOR, call_route
@@ -106,10 +107,17 @@ HANDLED: Final = {
 }
 
 
+class Breaks(NamedTuple):
+    """The ways by which `break` leaves a loop."""
+
+    depth: int  # how many routes are written out around it: in a deeper one, `break` ends that
+    paths: list[Path]
+
+
 class Translator(Scope):
     """Makes a function of a route, as a tree of lines."""
 
-    loops = 0  # around the statement at hand: without one, `break` ends the route
+    loop: Breaks | None = None  # around the statement at hand: without one, `break` ends the route
 
     # -- routes -------------------------------------------------------------------------------
 
@@ -543,13 +551,20 @@ class Translator(Scope):
     # -- the other statements -------------------------------------------------------------------
 
     def _while(self, statement: While, rc: Code | None) -> None:
-        before = self.path
-        self.path = before.copy()
-        code = self._asked_again(statement.test)
-        self.loops += 1
-        body = neat(self.block(statement.body))
-        self.loops -= 1
-        self.path = before.joined(self.path)
+        outer, assigned, marks = self.loop, self.function.assigned, len(self.account.marks)
+        while True:  # each round begins with what those before it have done
+            before = self.path.copy()
+            del self.account.marks[marks:]
+            self.function.assigned = set(assigned)
+            self.loop = loop = Breaks(len(self.function.inlined), [])
+            code = self._asked_again(statement.test)
+            asked = self.path.copy()
+            body = neat(self.block(statement.body))
+            self.path = before.joined(self.path)
+            if self.path == before:
+                break
+        self.path = reduce(Path.joined, loop.paths, asked)
+        self.loop, self.function.assigned = outer, assigned  # there may be no round at all
         if body or not is_quiet(code):
             self.nodes.append(Loop(code, body))
 
@@ -558,7 +573,9 @@ class Translator(Scope):
         nodes = len(self.nodes)
         self.conditional += 1
         try:
+            before = self.path.copy()
             code = self.test(test)
+            self._go_on_unfound(test, before)
         except Entangled:
             code = TRUE
         finally:
@@ -597,7 +614,12 @@ class Translator(Scope):
 
     def _jump(self, statement: Jump, rc: Code | None) -> None:
         value = text_of(statement.value) if statement.value is not None else ""
-        if statement.kind == "break" and self.loops:
+        if (
+            statement.kind == "break"
+            and self.loop
+            and self.loop.depth == len(self.function.inlined)
+        ):
+            self.loop.paths.append(self.path)
             self.nodes.append(Leave("break"))
             self.path = Path({})
             return
