@@ -32,7 +32,7 @@ from workers.control import client
 from workers.control.client import ask
 from workers.quick_commands import paragraphs, parse_params
 from workers.settings.cluster import read_secret_key
-from workers.supervisor.upgrade_environment import VARIABLE
+from workers.supervisor.upgrade_environment import TRIAL, VARIABLE
 from workers.version import FOLDER, VERSION
 
 SHELL = Path(__file__).parent / "shell.txt"
@@ -215,6 +215,7 @@ def test_a_terminal_gets_lines_of_its_width(columns, width, tmp_path, capsys, mo
     assert said("ps", error=error) == (1, "", "sipherd: Not found. Ask anew.\n")
     monkeypatch.setattr(os, "isatty", lambda fd: fd == 1)
     monkeypatch.setattr(os, "get_terminal_size", lambda _: os.terminal_size((columns, 24)))
+    assert said("version", result={"Server": "x"}) == (0, "Server  x\n", "")
     listed = {"there": 1, "Phones": [PHONE]}
     for method, result in (("ul_dump", DUMP), ("usrloc:dump", DUMP), ("phone_list", listed)):
         last = said(method, result=result)[1].splitlines()[-1]
@@ -254,6 +255,11 @@ def test_a_program_that_fails_to_take_over_lets_the_old_one_go_on(error, reason,
     with pytest.raises(SystemExit) as ended:
         cli.main()
     assert ended.value.code == reason
+    if isinstance(error, SipherdError):
+        monkeypatch.setenv(TRIAL, "1")  # the old one has never stopped
+        with pytest.raises(SystemExit) as ended:
+            cli.main()
+        assert ended.value.code == error.exit_status
 
 
 @pytest.mark.parametrize(

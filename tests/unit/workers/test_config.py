@@ -449,3 +449,6 @@ def test_a_tag_cannot_get_another_address_while_the_server_runs():
     tags = ({"vip": {"address": each}} for each in ("192.0.2.1", "192.0.2.2"))
     old, new = (Config.model_validate({"cluster": {"tags": each}}) for each in tags)
     assert [each[:21] for each in moved(fixed(old), new)] == ["[cluster] tags cannot"]
+    written = fixed(old)
+    written["cluster"]["tags"]["vip"]["later"] = 1  # which only another version knows
+    assert moved(written, old) == []

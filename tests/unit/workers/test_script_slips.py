@@ -299,6 +299,10 @@ def test_modules_that_the_script_imports(tmp_path, monkeypatch):
             "request.reply(*ROW), request.reply(reason='')",
             "`reply` is missing a required argument: 'status'.",
         ),
+        (
+            "request.must_authenticate, await request.authorize(), str(request.count('x'))",
+            "count(): [metrics] counters has no x.",
+        ),
         ("request.ban(**{}), request.count('x')", "count(): [metrics] counters has no x."),
         ("request.reply()", "`reply` is missing a required argument: 'status'."),
         ("request.save(1)", "`save` gets too many positional arguments."),
