@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from functools import cache
+from operator import eq, ge, gt, le, lt, ne
 from typing import Final
 
 from workers.convert.grammar import (
-    Action,
     Binary,
     Call,
     Expression,
     If,
     Jump,
     Statement,
+    Switch,
     Unary,
+    While,
     parts_of,
     text_of,
 )
 from workers.convert.scope import Scope
+from workers.convert.switches import as_conditions
 from workers.convert.words import words
 
 TRY_NEXT: Final = {408, 500, 502, 503, 504}  # what relay_to() does unless told otherwise
@@ -35,6 +39,14 @@ NEXT: Final = frozenset(
     words("ds_next_dst ds_next_domain lb_next use_next_gw next_gw next_routing")
 )
 DEEPEST: Final = 8
+_SIGNS: Final[dict[str, Callable[[int, int], bool]]] = {
+    "==": eq,
+    "!=": ne,
+    "<": lt,
+    "<=": le,
+    ">": gt,
+    ">=": ge,
+}
 
 
 def holds(test: Expression, status: int) -> bool | None:
@@ -48,6 +60,9 @@ def holds(test: Expression, status: int) -> bool | None:
         if decides in (one, other):
             return decides
         return None if None in (one, other) else not decides
+    if isinstance(test, Binary) and test.sign in _SIGNS and text_of(test.left) == "$T_reply_code":
+        said = text_of(test.right).strip("\"'")
+        return _SIGNS[test.sign](status, int(said)) if said.isdecimal() else None
     if not isinstance(test, Call):
         return None
     if test.name == "t_check_status":
@@ -65,30 +80,31 @@ def tries_next(
 ) -> bool | None:
     """Whether the next gateway is taken after this answer; None: the end is not reached either."""
     for each in statements:
+        asked = each.test if isinstance(each, If | While) else getattr(each, "value", None)
+        holding = holds(asked, status) if asked else False
+        if asked and holding is not False and _asks_for_next(scope, asked, status, depth):
+            return True
         if isinstance(each, Jump):
             return False
-        if isinstance(each, If):
-            holding = holds(each.test, status)
-            if holding is not False and _asks_for_next(scope, each.test):
-                return True
-            ways = (
-                [each.then, each.other]
-                if holding is None
-                else [each.then if holding else each.other]
-            )
-            found = [tries_next(scope, way, status, depth) for way in ways]
-            if True in found:
-                return True
-            if None not in found:
-                return False
-        if isinstance(each, Action) and isinstance(each.value, Call):
-            if _is_next(scope, each.value):
-                return True
-            name = text_of(each.value.arguments[0]).strip("\"'") if each.value.arguments else ""
-            block = scope.blocks.get(("route", name)) if each.value.name == "route" else None
-            if block and depth < DEEPEST and tries_next(scope, block.body, status, depth + 1):
-                return True
+        found = [tries_next(scope, way, status, depth) for way in _ways(each, holding)]
+        if True in found:
+            return True
+        if None not in found:
+            return False
     return None
+
+
+def _ways(statement: Statement, holding: bool | None) -> list[list[Statement]]:
+    """What may be run within a statement, if its condition holds, or not, or perhaps."""
+    if isinstance(statement, Switch):
+        return [as_conditions(statement, statement.value)]
+    if isinstance(statement, While) and holding is not False:
+        return [statement.body, []]
+    if not isinstance(statement, If):
+        return [[]]
+    if holding is None:
+        return [statement.then, statement.other]
+    return [statement.then if holding else statement.other]
 
 
 def _is_next(scope: Scope, call: Call) -> bool:
@@ -107,8 +123,16 @@ def _balanced(scope: Scope) -> set[str]:
 BALANCED: Final = "groups of load_balancer"
 
 
-def _asks_for_next(scope: Scope, test: Expression) -> bool:
-    return any(isinstance(each, Call) and _is_next(scope, each) for each in parts_of(test))
+def _asks_for_next(scope: Scope, value: Expression, status: int, depth: int) -> bool:
+    """Whether it takes the next gateway, by itself or by a route."""
+    for call in (each for each in parts_of(value) if isinstance(each, Call)):
+        if _is_next(scope, call):
+            return True
+        name = text_of(call.arguments[0]).strip("\"'") if call.arguments else ""
+        block = scope.blocks.get(("route", name)) if call.name == "route" else None
+        if block and depth < DEEPEST and tries_next(scope, block.body, status, depth + 1):
+            return True
+    return False
 
 
 def as_set(statuses: set[int]) -> str:

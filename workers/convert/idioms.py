@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from dataclasses import replace
 from typing import Final
 
 from workers.convert.calls import says_nat
@@ -182,32 +181,3 @@ def refuses(statements: list[Statement], status: str = "") -> bool:
         elif not isinstance(each, Jump):
             return False
     return True
-
-
-def whole_cases(statement: Switch) -> list[tuple[list[Expression | None], list[Statement]]]:
-    """Cases with what they fall through to, and without `break`."""
-    made: list[tuple[list[Expression | None], list[Statement]]] = []
-    following: list[Statement] = []
-    for labels, body in reversed(statement.cases):
-        following = _unbroken(body, following)
-        made.insert(0, (labels, following))
-    return made
-
-
-def _unbroken(statements: list[Statement], following: list[Statement]) -> list[Statement]:
-    """These and what follows them; what a `break` within a condition skips goes into its ways."""
-    for at, each in enumerate(statements):
-        if isinstance(each, Jump):
-            return statements[:at] if each.kind == "break" else statements
-        if isinstance(each, If) and _breaks(each):
-            rest = _unbroken(statements[at + 1 :], following)
-            then, other = (_unbroken(way, rest) for way in (each.then, each.other))
-            return [*statements[:at], replace(each, then=then, other=other)]
-    return [*statements, *following]
-
-
-def _breaks(statement: Statement) -> bool:
-    """Whether it may leave the case in which it stands."""
-    if isinstance(statement, If):
-        return any(map(_breaks, [*statement.then, *statement.other]))
-    return isinstance(statement, Jump) and statement.kind == "break"

@@ -53,7 +53,6 @@ from workers.convert.idioms import (
     loses_nothing,
     refuses,
     text_of_jump,
-    whole_cases,
     with_media,
 )
 from workers.convert.layout import (
@@ -95,6 +94,7 @@ from workers.convert.scope import (
     Scope,
 )
 from workers.convert.shared_tables import read_entry, write_entry
+from workers.convert.switches import as_conditions
 from workers.convert.variables import OWN, name_in, parts
 from workers.convert.words import CALLED, CALLS, COMFORT, SAFETY
 
@@ -587,28 +587,14 @@ class Translator(Scope):
 
     def _switch(self, statement: Switch, rc: Code | None) -> None:
         """Cases as a chain of conditions."""
-        value, cases = statement.value, whole_cases(statement)
-        chain = next((body for labels, body in cases if None in labels), [])  # wherever it stands
+        value = statement.value
         if has_call(value):  # which is called once, however many cases there are
             value = Variable("$var(switched)")
             self.statement(Assign(statement.first, statement.first, value, "=", statement.value))
         named = parts(value.text) if isinstance(value, Variable) else None
         if named and named.base in OWN and (kept := self.results.get(name_in(self, named))):
             value, rc = Variable("$rc"), kept  # `$var(rc) = $rc` before
-        for labels, body in reversed(cases):
-            if None in labels:
-                continue
-            test: Expression | None = None
-            for label in labels:
-                assert label is not None
-                is_asked = isinstance(label, Binary) and label.sign == "=~"
-                one = label if is_asked else Binary("==", value, label)
-                test = one if test is None else Binary("||", test, one)
-            assert test is not None
-            first = body[0].first if body else statement.first
-            last = body[-1].last if body else statement.last
-            chain = [If(first, last, test, body, chain)]
-        for each in chain:
+        for each in as_conditions(statement, value):
             self.rc = rc
             self.statement(each)
 
