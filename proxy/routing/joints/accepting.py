@@ -51,6 +51,7 @@ from proxy.routing.questions.pending import Pending
 from proxy.routing.server_request import ServerRequest
 from proxy.routing.worker_context import WorkerContext
 from proxy.sip.address import Address, address_of
+from proxy.sip.description import description_of
 from proxy.sip.message import Message, parse
 from proxy.sip.uri import parse_uri, unescape_user
 
@@ -85,6 +86,7 @@ class Accepted:
         """Let the INVITE come in: its answers are heard, and its call has a record."""
         transfer = self.transfer
         transfer.call, transfer.branch = call, self.invite.branch
+        transfer.has_offered = description_of(self.invite) != b""
         transfer.joints.home.receive(call, self.receiver, transfer.hear)
         begin_record(call, self.plan, self.user, transfer.key)
         if self.plan.music == HOLD:

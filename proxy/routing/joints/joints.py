@@ -82,6 +82,8 @@ class Joints(MovedCalls):
         method = relay.message.method
         if joint is not None and bool(joint.is_caller) == dialog.from_caller:
             return self.left(dialog, method)
+        if joint is not None and joint.is_caller and joint.tag not in (b"", find_tag(dialog)):
+            return in_vain(dialog, relay.message)
         if method == "BYE":
             return self.hangs_up(relay.message, dialog, plan)
         ours = self.ours(dialog)
@@ -355,6 +357,14 @@ class Joints(MovedCalls):
         """A call has ended by us: so does the one that it is joined with, or was to be."""
         self.transfer(dialog.key).cancel()
         self.end_partner(dialog, reason)
+
+
+def in_vain(dialog: Dialog, request: Message) -> int:
+    """Another callee than who is talked to says something: his BYE ends his own dialog alone."""
+    if request.method != "BYE":
+        return 481
+    dialog.hung_up(request.cseq, 200)
+    return 200
 
 
 def join_calls(worker: WorkerContext, tracker: Tracker) -> Joints:

@@ -143,14 +143,17 @@ class MovedCalls:
             ack.send()
         return ack
 
-    def drop(self, key: bytes, tag: bytes) -> Acknowledgement | None:
-        """Hang up on somebody who has taken the new call, and whom nobody talks to."""
+    def drop(self, key: bytes, tag: bytes, answer: bytes = b"") -> Acknowledgement | None:
+        """Hang up on somebody who has taken the new call, and whom nobody talks to.
+
+        If he has made an offer, his ACK has to have an `answer` all the same (RFC 3261 §13.2.2.4).
+        """
         end = End(key, b"", tag, False)
         found = self.found(end)
         if found is None:
             return None
         dialog, record, leg = found
-        ack = self.acknowledge(end, last_sent(leg, False), b"")
+        ack = self.acknowledge(end, last_sent(leg, False), answer)
         others = [each for each in record.callees if each.is_confirmed and each is not leg]
         if not others:
             self.own.end(dialog, EndReason.DOWNSTREAM_BYE)

@@ -71,7 +71,7 @@ class Start(Transfer):
         if self.taker:
             demand = None if self.follower is None else self.follower.demand
             if tag != self.taker:
-                self.joints.drop(self.key, tag)
+                self.turn_away(response)
             elif demand is not None and demand.cseq == response.cseq:
                 demand.hear(response)
             elif self.acknowledgement is not None:

@@ -43,11 +43,12 @@ from proxy.dialog.joint import (
 )
 from proxy.dialog.layout import BYE_TO_CALLEE, BYE_TO_CALLER, MEDIA
 from proxy.dialog.numbering import take_number
+from proxy.dialog.record import key_of
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.within import Content
 from proxy.limits.counters import TRANSFERS_FAILED, TRANSFERS_JOINED
 from proxy.routing.client.own_requests import Once, settle_bye
-from proxy.routing.joints.consulting import give_back, want_offer
+from proxy.routing.joints.consulting import give_back, on_hold, want_offer
 from proxy.routing.joints.interlude import Interlude
 from proxy.routing.joints.messages import PAUSE_S, Acknowledgement, within
 from proxy.routing.joints.moved_calls import MovedCalls
@@ -93,8 +94,10 @@ class Transfer(Timed):
         self.key = key
         self.call: ServerRequest | None = None  # the INVITE to the new party
         self.branch = b""
+        self.has_offered = False  # in that INVITE
         self.early: Message | None = None  # the last 183: some describe their media only there
         self.taker = b""  # the tag of who has answered
+        self.dropped: dict[bytes, Acknowledgement] = {}  # by the tags of who have answered in vain
         self.demand: Demand | None = None  # for an offer of who is moved
         self.gives_way = False  # a re-INVITE of ours has crossed another, and will be repeated
         self.pauses = 0  # how often that was so
@@ -121,12 +124,15 @@ class Transfer(Timed):
         """Somebody has taken the call: who is moved gets his offer."""
         dialog, plan = self.opened()
         if dialog is None or plan is None or plan.step in (JOINED, FAILED):
-            self.acknowledge()  # it has not got there
+            if response.to_tag == self.taker:
+                self.acknowledge()  # it has not got there
+            else:
+                self.turn_away(response)
             return
         if self.interlude is not None and self.interlude.holds_up(partial(self.answered, response)):
             return
         if plan.callee not in (b"", response.to_tag):
-            self.joints.drop(plan.new, response.to_tag)
+            self.turn_away(response)
             return
         if self.taker:  # repeated
             self.acknowledge()
@@ -141,6 +147,23 @@ class Transfer(Timed):
             self.begin_move(plan)
         else:
             self.give_up(b"488 Not Acceptable Here")
+
+    def turn_away(self, response: Message) -> None:
+        """Hang up on somebody who has answered too late."""
+        answer = b"" if self.has_offered else on_hold(description_of(response))
+        self.drop(key_of(response.call_id, response.from_tag), response.to_tag, answer)
+
+    def drop_taker(self, plan: Plan, tag: bytes) -> None:
+        """Hang up on the new party."""
+        self.drop(plan.new, tag, b"" if plan.offered else on_hold(plan.offer))
+        self.acknowledgement = self.dropped.get(tag)
+
+    def drop(self, key: bytes, tag: bytes, answer: bytes) -> None:
+        """Send ACK and BYE; from then on that ACK alone."""
+        if tag in self.dropped:
+            self.dropped[tag].send()
+        elif (ack := self.joints.drop(key, tag, answer)) is not None:
+            self.dropped[tag] = ack
 
     def invited_as(self, plan: Plan) -> int:
         """The last CSeq that the new party has seen."""
@@ -426,7 +449,7 @@ class Transfer(Timed):
         if plan is not None and plan.is_known:
             give_back(self.joints, plan, status)
         elif plan is not None and self.taker:
-            self.acknowledgement = self.joints.drop(plan.new, self.taker)
+            self.drop_taker(plan, self.taker)
         self.fail(status)
 
     def fail(self, status: bytes) -> None:
@@ -515,7 +538,7 @@ class Transfer(Timed):
             if plan.step in (ASKING, MOVING):
                 self.give_up(b"487 Request Terminated")
         elif plan is not None and plan.step in (MOVING, AGREEING):
-            self.acknowledgement = self.joints.drop(plan.new, plan.callee)  # too late for a CANCEL
+            self.drop_taker(plan, plan.callee)  # too late for a CANCEL
         elif self.call is not None:
             self.call.cancel(b"", self.worker.now)
 
