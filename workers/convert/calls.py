@@ -305,12 +305,15 @@ def add_header(scope: Scope, call: Call) -> Code:
     """`append_hf("P-hint: outbound\\r\\n")`."""
     if call.name.endswith("_value"):
         return scope.missing(text_of(call), "request.replace_header(name, value)", CALLS)
-    name, colon, value = first(scope, call).partition(":")
-    if not colon or "$" in name:
+    lines = [
+        each.partition(":") for each in re.split(r"\r?\n(?![ \t])", first(scope, call).strip())
+    ]
+    if any(not colon or "$" in name for name, colon, _ in lines):
         return scope.missing(text_of(call), "a header whose name is not fixed", CALLS)
-    code = text_with_variables(scope, value.strip())
-    said = as_text_argument(as_bytes(code))
-    scope.line(f"{owner_of(scope)}.add_header({quoted(name.strip())}, {said})")
+    for name, _, value in lines:
+        code = text_with_variables(scope, re.sub(r"\r?\n[ \t]+", " ", value).strip())
+        said = as_text_argument(as_bytes(code))
+        scope.line(f"{owner_of(scope)}.add_header({quoted(name.strip())}, {said})")
     return TRUE
 
 

@@ -9,6 +9,7 @@ from workers.convert.arguments import first
 from workers.convert.assignments import give
 from workers.convert.code import (
     ANY,
+    ATOM,
     BOOL,
     COMPARED,
     INT,
@@ -110,8 +111,12 @@ def cache(scope: Scope, call: Call) -> Code:
         give(scope, first(scope, call, 2), Code(f"{table}.get({key})", ANY))
         return Code(f"{table}.get({key}) is not None", BOOL, COMPARED)
     elif call.name in ("cache_add", "cache_sub"):
-        by = as_int(said_by(scope, call.arguments[2])).text
-        counted = f"{table}.increment({key}, {'-' if call.name == 'cache_sub' else ''}{by})"
+        by = as_int(said_by(scope, call.arguments[2]))
+        step = f"-{by.within(ATOM)}" if call.name == "cache_sub" else by.text
+        counted = f"{table}.increment({key}, {step})"
+        if (life := first(scope, call, 3)) not in ("", "0"):
+            told = f"a count lasts as long as `seconds` of its table says, not {life} s"
+            scope.remark(f"{call.name}(): {told}", CALLS)
         if len(call.arguments) > 4:
             give(scope, first(scope, call, 4), Code(counted, INT))
         else:
@@ -119,6 +124,7 @@ def cache(scope: Scope, call: Call) -> Code:
     else:
         value = said_by(scope, call.arguments[2])
         said = value.text if value.kind == INT else as_text_argument(as_bytes(value))
-        life = first(scope, call, 3)
-        scope.line(f"{table}.set({key}, {said}{f', seconds={life}' if life.isdigit() else ''})")
+        if first(scope, call, 3):
+            said += f", seconds={as_int(said_by(scope, call.arguments[3])).text}"
+        scope.line(f"{table}.set({key}, {said})")
     return TRUE
