@@ -160,7 +160,7 @@ def test_nobody_there_is_said_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
         (told,) = server.log.warnings
         assert told[0] == "connection failed"
         assert told[1]["to"] == b"127.0.0.1:%d" % port
-        assert told[1]["reason"]
+        assert told[1]["reason"] == "nobody answers there"
         now = time.monotonic() + 300  # and again while it lasts
         monkeypatch.setattr(time, "monotonic", lambda: now)
         server.send(address_by(address_of(b"127.0.0.1", port), TCP), REQUEST % (3, 3))
@@ -170,9 +170,10 @@ def test_nobody_there_is_said_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_a_call_that_cannot_even_begin_is_told_once_for_each_reason() -> None:
     """Of a thousand addresses, not of all there are."""
-    reasons = [errno.ENETUNREACH, errno.ENETUNREACH, errno.EADDRNOTAVAIL]
+    reasons, families = [errno.ENETUNREACH, errno.ENETUNREACH, *[errno.EADDRNOTAVAIL] * 2], []
 
     def prepare(sock: socket.socket) -> None:
+        families.append(sock.family)
         number = reasons.pop(0)
         raise OSError(number, os.strerror(number))
 
@@ -189,6 +190,9 @@ def test_a_call_that_cannot_even_begin_is_told_once_for_each_reason() -> None:
         for each in (*others[:900], first, *others[900:], first):
             server.loop.tell_failure(each, said[1])
         assert len(server.log.warnings) == 2 + len(others) + 1
+        server.send(address_by(address_of(b"::1", 1), TCP), REQUEST % (1, 1))
+        server.turns(1)
+        assert families[-2:] == [socket.AF_INET, socket.AF_INET6]
 
 
 def test_who_does_not_take_our_call_is_given_up_after_four_seconds() -> None:
@@ -310,6 +314,16 @@ def test_a_balancer_says_whose_connection_it_is() -> None:
         assert liar.recv(10) == b""
 
 
+def test_a_source_behind_balancers_has_no_more_connections_than_any() -> None:
+    with harness(proxies=("127.0.0.0/8",), per_source=2) as server, ExitStack() as stack:
+        for port in (1, 2, 3):
+            balancer = stack.enter_context(server.call())
+            balancer.sendall(b"PROXY TCP4 203.0.113.9 10.0.0.1 %d 5060\r\n" % port)
+            server.turns(2)
+        assert (balancer.recv(9), len(server.loop.connections)) == (b"", 2)
+        assert server.counters.values[counters.STREAMS_REFUSED] == 1
+
+
 def test_a_connection_behind_a_balancer_is_forgotten_when_it_ends() -> None:
     with harness(proxies=("127.0.0.0/8",)) as server:
         with server.call() as balancer:
@@ -424,6 +438,7 @@ def test_who_has_nothing_to_do_sleeps() -> None:
         began = time.monotonic()
         assert server.loop.rest(0.05) == []
         assert time.monotonic() - began >= 0.05
+        assert not server.mailbox.inbox.sleep(), "nobody has to wake it now"
 
 
 @pytest.mark.parametrize("work", ["a message", "a greeting", "a timer", "a place to make"])

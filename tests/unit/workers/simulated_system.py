@@ -190,7 +190,7 @@ class World:
         self.machine = Machine()
         self.property = Property(self.machine, drain_s)
         specs = [
-            ChildSpec("control", lambda child: 0, grace_s=3.0),
+            ChildSpec("control", lambda child: 0, grace_s=3.0, last_work_s=1.0),
             ChildSpec("worker", lambda child: 0, count=2, reads_sockets=True, grace_s=5.0),
         ]
         children = first_children(specs, self.property.config.listen.udp)

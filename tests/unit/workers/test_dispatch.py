@@ -193,9 +193,10 @@ def test_what_nobody_waits_for_any_more_is_not_sent(child):
         pass
     deliveries.send(0, 2, b"x" * 60_000)
     child.tables.inbox(0).pop(1_000)
+    deliveries.kept.append((time.monotonic() + 60, 0, 3, b"later"))
     deliveries.repeat(time.monotonic() + 3)
     assert not deliveries.kept
-    assert child.tables.inbox(0).empty
+    assert [data for *_, data in child.tables.inbox(0).pop(9)] == [b"\3later"]
 
 
 def test_who_has_handed_over_keeps_the_calls_it_has_sent_requests_in_until_they_end():

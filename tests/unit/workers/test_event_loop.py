@@ -291,10 +291,10 @@ def test_what_is_late_is_known_by_when_it_was_received(loop, world):
     loop.take()
     assert shedder.active
     assert shedder.late
-    loop.inbox.push(0, PEER.sockaddr, time.time_ns() - 900_000_000, b"\r\n")
+    loop.inbox.push(0, PEER.sockaddr, came_ns := time.time_ns() - 900_000_000, b"\r\n")
     loop.reading.clear()
     loop.take()
-    assert loop.waited_ns >= 900_000_000
+    assert 900_000_000 <= loop.waited_ns <= time.time_ns() - came_ns
     assert (shedder.late, loop.standing_ns) == (True, 0)
     for _ in range(BATCH):
         loop.inbox.push(0, PEER.sockaddr, time.time_ns() - 900_000_000, b"\r\n")

@@ -318,7 +318,10 @@ def test_a_restarted_node_goes_on_with_what_was_known(child, berlin, lines):
     berlin.tick()
     for node, by in ((1, "this node, before its restart"), (2, "another node")):
         assert Site(child, node, "berlin").tick() == 1
-        assert f'found_by="{by}"' in lines.pop()
+        assert f'gateway is down gateway=north reason="no answer" found_by="{by}"' in lines.pop()
+    other = Site(child, 2, "berlin")
+    other.tick(), berlin.find(down=False), berlin.tick(), other.tick()
+    assert "gateway is up again gateway=north" in lines[-1]
 
 
 def test_what_this_node_finds_out_is_in_the_history_once(child, berlin):
@@ -340,6 +343,9 @@ def test_the_first_node_of_a_site_that_is_up_asks_or_the_one_with_the_tag(child)
     child.tables = replace(child.tables, cluster=page, cluster_status=said)
     sites = [Site(child, *each) for each in ((1, "berlin"), (2, "berlin"), (3, "munich"))]
     found = []
+    sites[1].tick()
+    assert sites[1].keeper._acts, "while the clusterer has said nothing"
+    sites[1] = Site(child, 2, "berlin")
     for up in ((1, 2, 3), (1, 2, 3), (2, 3)):
         peers = [{"node_id": node, "next_hop": node * (node in up)} for node in (1, 2, 3)]
         said.write(orjson.dumps({"clusters": [{"status": {"peers": peers}}]}))

@@ -164,6 +164,7 @@ class Life(System):
             self.turn.clear()
         for slot in self.slots:  # who is asked to make room does so
             if slot.pid and slot.ends_by is not None and slot.generation not in self.lingering:
+                os.eventfd_read(slot.stop_fd)  # fails unless it has been told
                 self.machine.end(slot.pid, ExitCode.OK)
         super().live()
 

@@ -352,6 +352,15 @@ def test_whatever_fails_in_a_trial_is_a_verdict(where, error, status, said, monk
         assert told.read().endswith(said)
 
 
+def test_a_trial_is_bound_in_time_and_memory_and_goes_behind_all_others(monkeypatch):
+    bound = {}
+    for name in ("signal.alarm", "memory.bound", "priority.run_when_idle"):
+        monkeypatch.setattr(f"workers.supervisor.reload.{name}", partial(bound.__setitem__, name))
+    monkeypatch.setattr("workers.supervisor.reload.read_revision", lambda *_: None)
+    assert try_files(SimpleNamespace(put=bool), OLD, b"", 7, -1) == ExitCode.OK
+    assert [bound[name] for name in sorted(bound)] == [OLD.workers.memory_mb, 7, 30]
+
+
 def test_no_process_for_a_trial():
     world = World()
     world.fork_fails = True

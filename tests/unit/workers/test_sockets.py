@@ -16,7 +16,8 @@ from typing import Any
 
 import pytest
 
-from proxy.constants import TCP
+from loadtests.machine.ports import free_port as free_tcp_port
+from proxy.constants import STREAM_LISTENERS, TCP, WS
 from proxy.limits import measures
 from proxy.limits.counters import OVERLOADS, SHED_UNREAD
 from proxy.limits.overload import REFRESH, OverloadRules, Shedder, draw
@@ -26,7 +27,7 @@ from proxy.sip.scanner import call_id_hash
 from tests.unit.workers.conftest import without_rights
 from workers import bpf
 from workers.child import ChildSpec
-from workers.kernel_sockets import IP_FREEBIND, why_refused
+from workers.kernel_sockets import IP_FREEBIND, socket_for, why_refused
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.stream_listeners import (
@@ -35,6 +36,7 @@ from workers.stream_listeners import (
     KEEP_IDLE_S,
     KEEP_INTERVAL_S,
     StreamListener,
+    open_listeners,
     open_socket,
 )
 from workers.supervisor import steering
@@ -93,6 +95,12 @@ def test_a_group_keeps_what_has_its_address(group):
     group.bind()
     group.narrow()
     assert len(group.fds) == 5
+    with socket.socket(fileno=os.dup(group.fds[4])) as last:
+        assert last.getsockname() == ("127.0.0.1", group.endpoint.port)
+    with socket.socket() as stream:
+        stream.bind(("127.0.0.1", 0))
+        with pytest.raises(SocketError, match="is something else"):
+            open_group(Endpoint(*stream.getsockname()), 1, 65_536, [stream.fileno()])
     stranger = os.dup(group.fds[0])
     os.set_blocking(stranger, True)  # as a service manager hands it down
     again = open_group(group.endpoint, 1, 65_536, [stranger])
@@ -270,6 +278,9 @@ def test_ipv6_is_ipv6_only():
     made = open_group(Endpoint("::1", port), 1, 65_536, [])
     with socket.socket(fileno=made.fds[0]) as member:
         assert member.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY) == 1
+    with socket_for(Endpoint("2001:db8::7", port), socket.SOCK_DGRAM) as later:
+        assert later.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY) == 1
+        later.bind(("2001:db8::7", port))  # an address that the machine gets later
 
 
 def test_without_rights_it_has_the_buffer_that_the_kernel_grants_to_anybody():
@@ -520,3 +531,18 @@ def test_a_phone_that_has_gone_without_a_word_is_noticed():
             found = {each: let_in.getsockopt(socket.IPPROTO_TCP, each) for each in wanted}
             assert let_in.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
     assert found == wanted
+    with socket.socket() as ours:  # and so has a gateway that we call
+        StreamListener(1, TCP, Endpoint("127.0.0.1", 5060), listener).prepare(ours)
+        assert {each: ours.getsockopt(socket.IPPROTO_TCP, each) for each in wanted} == wanted
+        assert ours.getsockname()[1] == 0, "a port serves calls to many"
+
+
+def test_each_listener_of_streams_has_a_number_of_its_own():
+    listen = {name: [f"127.0.0.{n}:{free_tcp_port()}"] for n, name in ((1, "ws"), (2, "tcp"))}
+    found = open_listeners(Config.model_validate({"listen": listen}))
+    for each in found:
+        each.sock.close()
+    assert [(each.number - STREAM_LISTENERS, each.transport) for each in found] == [
+        (0, TCP),
+        (1, WS),
+    ]

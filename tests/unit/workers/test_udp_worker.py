@@ -17,6 +17,7 @@ import pytest
 
 from loadtests.nodes.servers import wait_for
 from loadtests.phones.wire import register
+from proxy.cluster.destinations import Destinations
 from proxy.dialog.layout import LEG_LOST
 from proxy.limits.counters import INBOX_FULL, RECEIVED_DATAGRAMS, TURNS
 from proxy.routing.identity import Identity
@@ -38,6 +39,7 @@ from tests.unit.workers.test_whole_worker import Office
 from workers.child import Child
 from workers.control.commands import Commands
 from workers.internal_messages import InternalMessage, owner_of
+from workers.media_engines import engine_sets, use
 from workers.settings.phones import RegistrarSettings
 from workers.settings.policy_script import Script
 from workers.settings.routing import ResolverSettings as Settings
@@ -526,10 +528,11 @@ def test_an_engine_that_is_switched_off_gets_no_call_a_second_later(child, tmp_p
         office.worker.loop.let_time_pass(worker.now + 1.0)
         used = {n: [e.name for e in each.members] for n, each in worker.media.engines.sets.items()}
         table, off = child.tables.gateways, []
-        for engine in ("192.0.2.7:2223", "192.0.2.8:2223"):
-            Commands(child).call("rtpengine_enable", [engine, "0", "0"])
+        known = Destinations(child.tables.destinations, 9, worker.clock)  # another node says so
+        for entry in engine_sets(child.config.media, {})[0]:
+            use(0, entry, False, known, worker.wall_ms)
             office.worker.engines.look()
-            off.append(table.is_disabled(table.find(b"rtpengine " + engine.encode())))
+            off.append(table.is_disabled(table.find(entry.name.encode())))
     assert used == {0: ["192.0.2.8:2223"], 3: ["192.0.2.7:2223"]}
     assert off == [False, True], "one that no set uses any more"
 
