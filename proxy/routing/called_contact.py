@@ -105,6 +105,13 @@ def target_called(worker: WorkerContext, request: Message, request_uri: bytes) -
     return target_for(request_uri)
 
 
+def target_reached(contact: bytes, reached: bytes, socket: bytes) -> Target:
+    """A phone that has not registered, the way back by which it has called."""
+    target = target_for(contact, b"", socket)
+    target.received = reached
+    return target
+
+
 def side_replaced(worker: WorkerContext, replaces: bytes, request_uri: bytes) -> Target | None:
     """The telephone whose call is to be replaced, if the table knows it at this Contact."""
     tracker = worker.dialogs

@@ -21,8 +21,9 @@ from proxy.dialog.layout import AT_STATE
 from proxy.dialog.nat import caller_reached_at
 from proxy.dialog.route_set import target_of
 from proxy.dialog.states import DialogState
-from proxy.registrar.lookup import Target, target_for
+from proxy.registrar.lookup import Target
 from proxy.routing.auth.authentication import User
+from proxy.routing.called_contact import target_reached
 from proxy.routing.client.own_requests import invites_of
 from proxy.routing.dialogs.watching import is_colleague
 from proxy.routing.hiding.between import call_shown
@@ -124,7 +125,8 @@ async def take_from_outside(request: Request, call: DialogRecord, user: bytes) -
     reached = caller_reached_at(message, request.source)
     await request.sleep(BREATH_S)  # the telephone has to know its own call before it replaces that
     # The worker that has the call is found by its Call-ID (R3), as it would be for a datagram.
-    told = [b"", b"Call-ID: " + call.call_id, b"", call.key, user or message.from_uri]
+    socket = worker.identity.listeners[request.listener].reach
+    told = [socket, b"Call-ID: " + call.call_id, b"", call.key, user or message.from_uri]
     told += [contact, reached, replacing]
     data = RING_TOO_MESSAGE.to_bytes(1, "little") + b"\r\n".join(told)
     if worker.hand_over is None or not worker.hand_over(INTERNAL_LISTENER, b"", data):
@@ -135,10 +137,10 @@ async def take_from_outside(request: Request, call: DialogRecord, user: bytes) -
 
 def ring_too(worker: WorkerContext, data: bytes) -> None:
     """Ring another telephone, which takes a call that is being set up here."""
-    key, user, contact, reached, replacing = data.split(b"\r\n", 7)[3:]
+    socket, _, _, key, user, contact, reached, replacing = data.split(b"\r\n", 7)
     target = phone_at(worker, user, contact)
     if target is None:
-        target = target_for(contact, b"sip:" + reached if reached else b"")
+        target = target_reached(contact, reached, socket)
     target.headers = replacing
     for invite in invites_of(worker, key):
         context = invite.context
