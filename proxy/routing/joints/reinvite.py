@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.joint import End
+from proxy.dialog.nat import is_inside, reached_at
 from proxy.dialog.numbering import take_number
+from proxy.dialog.route_set import target_of
 from proxy.dialog.within import Content
+from proxy.errors import BadMessage
 from proxy.routing.client.own_requests import CROSSED
 from proxy.routing.hiding.timers import own_answered, own_lines
 from proxy.routing.joints.messages import PAUSE_S, Acknowledgement, within
-from proxy.routing.joints.streams import seen_by_engine
+from proxy.routing.joints.referral import side_of
+from proxy.routing.joints.streams import address_at, seen_by_engine
 from proxy.sip.description import description_of
 from proxy.sip.message import Message
+from proxy.sip.uri import parse_uri
 from proxy.transaction.timers import Timed
 
 if TYPE_CHECKING:
@@ -81,13 +87,19 @@ class Reinvite(Timed):
 
     def hear(self, response: Message) -> bool:
         """An answer; whether its ACK has to wait."""
+        is_new = self.reply is None or self.reply.status >= 300
         self.reply = response
+        waits = not self.offer and self.said != b""
         dialog = self.transfer.joints.open(self.end.key) if response.status < 300 else None
         if dialog is not None and dialog.is_live:
             own_answered(self.transfer.worker, dialog, self.end.is_caller, response)
+            moved = partial(retarget, end=self.end, contact=target_of(response))
+            if is_new and dialog.change(moved) and not waits:  # the ACK that is ready goes astray
+                joints = self.transfer.joints
+                self.acknowledgement = joints.acknowledgement(self.end, response.cseq, b"")
         if self.acknowledgement is not None:
             self.acknowledgement.send()
-        return not self.offer and self.said != b""
+        return waits or self.acknowledgement is not None
 
     def acknowledge(self, answer: bytes) -> None:
         """Send the ACK that had to wait."""
@@ -116,6 +128,25 @@ class Reinvite(Timed):
             self.begin()
         else:
             self.then(b"", b"")
+
+
+def retarget(record: DialogRecord, end: End, contact: bytes) -> bool:
+    """Note the Contact in a 2xx (RFC 3261 §12.2.1.2); False: he stays where he is reached."""
+    side = side_of(record, end)
+    if side is None or contact in (b"", side.contact):
+        return False
+    try:
+        is_hidden = is_inside(parse_uri(contact).host)
+        is_hidden &= not is_inside(parse_uri(side.contact).host)
+    except BadMessage:
+        return False
+    seen = address_at(side.reached)
+    if seen is not None:
+        side.reached = reached_at(contact, side.contact, seen)
+    elif is_hidden and not side.routes:  # a policy may have put his real address there
+        return False
+    side.contact = contact
+    return True
 
 
 def nothing(said: bytes, answer: bytes) -> None:
