@@ -147,7 +147,10 @@ class MediaSession:
             if message.status >= 200:  # who else has rung is out of it
                 self.sides = {tag: self.sides[tag] for tag in (by, to) if tag in self.sides}
         else:
-            if self.answerer and by in self.sides:
+            crosses = self.offerer == to and self.before != b"" and self.has(by, to)
+            if crosses:  # an offer that is open: both will be refused (RFC 3261 §14.2)
+                self.sides[to].received = self.before
+            if crosses or (self.answerer and by in self.sides):
                 self.before = self.sides[by].received
             self.offerer, self.answerer = by, b""
         if by in self.sides or len(self.sides) < MEDIA_SIDES:

@@ -102,6 +102,19 @@ def test_a_refused_offer_is_undone(call, status):
     assert call.engine.said() == ["offer bob alice2 5002", *undone]
 
 
+@pytest.mark.parametrize("order", [1, -1])
+def test_offers_that_cross_are_both_undone(tmp_path, order):
+    """RFC 3261 §14.2: both are refused, and seconds pass until somebody tries again."""
+    call = Call(Stage(tmp_path))
+    call.set_up()
+    call.ask(call.alice, "INVITE", sdp(4002))
+    call.ask(call.bob, "INVITE", sdp(5002))
+    call.engine.said()
+    for phone in (call.alice, call.bob)[::order]:
+        call.reply(phone, 491, "INVITE")
+    assert call.engine.said() == ["offer bob alice2 5000", "answer bob alice2 4000"]
+
+
 @pytest.mark.parametrize("is_restarted", [False, True])
 def test_what_a_phone_says_that_it_could_do_is_no_answer(call, is_restarted):
     """RFC 3261 §11.2: the 200 to an OPTIONS has a description, too."""
