@@ -72,13 +72,17 @@ def branch_routes(scope: Scope) -> None:
         if not name or not scope.does_something("branch_route", name):
             continue
         outer, scope.nodes = scope.nodes, []
-        if not _write_out(scope, f"branch_route[{name}]", "branch_route", name):
-            route, calls = scope.reach("branch_route", name), scope.function.calls
+        route, calls = scope.reach("branch_route", name), scope.function.calls
+        moves = (scope.known.get(route) or Known()).moves
+        if moves or not _write_out(scope, route, "branch_route", name):
             before = calls.get(route)
             seen = Path({key: coming[key] for key in keys})
             seen.turn(lambda fact: [Fact(uri=fact.uri)])  # the Request-URI is that of a target
             calls[route] = before.joined(seen) if before else seen
-            scope.line(_text_of_call(scope, route, "branch_route", name), "for each branch")
+            if moves:
+                _move_branches(scope, name, keys)
+            else:
+                scope.line(_text_of_call(scope, route, "branch_route", name), "for each branch")
         made, scope.nodes = scope.nodes, outer
         if set(lines_in(made)) == {ANCHOR}:  # which concerns new calls alone
             scope.nodes += [each for each in made if ANCHOR not in lines_in(scope.nodes)]
@@ -87,6 +91,20 @@ def branch_routes(scope: Scope) -> None:
             scope.remark(f"branch_route[{name}] is not always armed here", CALLS)
         test = _for_those(scope, keys)
         scope.nodes += made if test == TRUE else [Fork(test, made, [])]
+
+
+def _move_branches(scope: Scope, name: str, keys: set[Key]) -> None:
+    """A branch_route that says where a request goes is written out, so that the relay knows it."""
+    key, assigned = f"branch_route[{name}]", set(scope.function.assigned)
+    others = scope.path.only(lambda each: each not in keys)
+    scope.path = scope.path.only(lambda each: each in keys)
+    if "targets" in scope.path.where:
+        scope.remark(f"{key} changes where a request goes: here once for all branches", CALLS)
+    if key in scope.function.inlined or not _in_place(scope, key, "branch_route", name):
+        scope.effect(scope.missing(key, "it changes where a branch goes, and may end before that"))
+    scope.path = scope.path.joined(others)
+    if others:
+        scope.function.assigned = assigned
 
 
 def _for_those(scope: Scope, keys: set[Key]) -> Code:
@@ -144,6 +162,11 @@ def _write_out(scope: Scope, key: str, kind: str, name: str) -> bool:
         ):
             scope.line(scope.settled[key], f"{kind}[{name}]")
         return True
+    return _in_place(scope, key, kind, name)
+
+
+def _in_place(scope: Scope, key: str, kind: str, name: str) -> bool:
+    """The lines of a route; False, and none, if it may return before its end."""
     start, rows = scope.path.copy(), (scope.row, scope.last_row)
     outer, scope.returning = scope.returning, Path({})
     scope.function.inlined.append(key)

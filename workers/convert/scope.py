@@ -82,6 +82,7 @@ class Known:
     asked: str = ""  # BOOL or INT where a caller looks at what it returns
     is_short: bool = False
     is_of_use: bool = True
+    moves: bool = False  # it may give the request another Request-URI or next hop
     initial: dict[str, str] = field(default_factory=dict)
     parameters: dict[str, str] = field(default_factory=dict)
 

@@ -160,7 +160,7 @@ class Translator(Scope):
             and all(each.verdict != DECIDE for _, _, each in self.account.marks[marks:])
         ):
             self.settled_next[key] = ANCHOR if lines else ""
-        found = leaves(nodes)
+        found, moves = leaves(nodes), self._moves()
         if not ends(nodes):
             found.add("return")
         return Known(
@@ -170,10 +170,18 @@ class Translator(Scope):
             after=self.returning,
             asked=self.asked.get(key, ""),
             is_short=is_short(nodes),
-            is_of_use=bool(lines),
+            is_of_use=bool(lines) or (moves and key.startswith("branch_route[")),
+            moves=moves,
             initial=self.function.initial,
             parameters=self.function.parameters,
         )
+
+    def _moves(self) -> bool:
+        """Whether the route at hand, or one that it calls, says anew where the request goes."""
+        if any(self.function.keeps.get(each, Kept()).kinds for each in ("targets", "next_hop")):
+            return True
+        routes = (key for key in self.function.calls if key.startswith("route["))
+        return any((self.known.get(key) or Known()).moves for key in routes)
 
     def _returning(self, key: str, body: list[Statement]) -> list[Statement]:
         """A route without `return` gives what its last call does."""
