@@ -89,6 +89,9 @@ class Reinvite(Timed):
         """An answer; whether its ACK has to wait."""
         is_new = self.reply is None or self.reply.status >= 300
         self.reply = response
+        if is_new and response.status < 300 and response.cseq > self.cseq:  # it went with a login
+            self.cseq = response.cseq
+            self.transfer.note(**{self.number: self.cseq})
         waits = not self.offer and self.said != b""
         dialog = self.transfer.joints.open(self.end.key) if response.status < 300 else None
         if dialog is not None and dialog.is_live:

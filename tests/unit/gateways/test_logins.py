@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from proxy.dialog.decoded import decode
+from proxy.dialog.joint import End, keep_plan
 from proxy.dialog.layout import BYES_OPEN
 from proxy.dialog.profiles import GATEWAY
 from proxy.dialog.states import EndReason
@@ -14,9 +15,11 @@ from proxy.dialog.within import Content
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.gateways.sources import GatewaySources
 from proxy.routing.client.own_requests import END_HEADERS, OwnRequests
+from proxy.routing.joints.referral import plan_of
 from proxy.sip.digest_client import parse
 from proxy.sip.header_ids import CONTACT, FROM, RECORD_ROUTE, TO
 from proxy.sip.headers import parse_contacts
+from proxy.sip.patching import response
 from workers.testing import policy_kit
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
@@ -435,3 +438,23 @@ def test_who_cancels_an_invite_within_a_call_hears_of_no_login(kit: PolicyKit, l
     assert requests(kit.hang_up(), "CANCEL")
     sent = kit.answer(invite, 407, headers=challenge("n2", ", stale=true"))
     assert [each.line[:3] for each in sent] == ["ACK", "487"]
+
+
+def test_the_ack_that_had_to_wait_has_the_number_of_the_login(kit: PolicyKit) -> None:
+    """Who is transferred is asked for an offer, which the new party answers."""
+    answered(kit)
+    joints = kit.world.joints
+    ((key, _),) = kit.world.dialog_table.scan(0, 1000)[0]
+    leaver = End(key, b"", b"callee-5060", True)
+    plan = plan_of(leaver, b"sip:carol@example.com", b"chance", b"b2b_bridge")
+    assert joints.open(key).change(lambda record: not keep_plan(record, plan))
+    transfer = joints.transfer(key)
+    transfer.ask(lambda said, offer: None)
+    (first,) = requests(kit.world.collect())
+    (second,) = requests(kit.answer(first, 407, headers=challenge()))
+    lines = b"Content-Type: application/sdp\r\n"
+    offer = response(second.message, 200, b"OK", b"", lines, b"v=0\r\n")
+    assert kit.world.deliver(offer, second.to) == []
+    assert transfer.settle(b"v=0", lambda: None)
+    (ack,) = requests(kit.world.collect(), "ACK")
+    assert ack.message.cseq == second.message.cseq == first.message.cseq + 1
