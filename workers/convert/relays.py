@@ -241,10 +241,15 @@ def on_branch(scope: Scope, call: Call) -> Code:
 def on_reply(scope: Scope, call: Call) -> Code:
     """`t_on_reply("X")`: on_reply() looks which one is meant."""
     name = first(scope, call)
-    if not scope.does_something("onreply_route", name):
-        return TRUE
-    scope.line(f'request.values["on_reply"] = {scope.names["onreply_route", name]}')
+    if scope.does_something("onreply_route", name):
+        scope.keep(ARMED).kinds.add(name)
+        scope.line(f'request.values["on_reply"] = {scope.names["onreply_route", name]}')
+    elif scope.is_kept(ARMED):  # one that only writes to the log replaces the other, too
+        scope.line('request.values.pop("on_reply", None)')
     return TRUE
+
+
+ARMED: Final = "routes for answers that do something"
 
 
 def check_status(scope: Scope, call: Call) -> Code:
