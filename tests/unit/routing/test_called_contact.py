@@ -63,8 +63,11 @@ def test_a_transfer_reaches_who_is_in_the_call(kit, side, came_back):
     call = invite.message.call_id.decode()
     replaces = f"{call} ;To-Tag = {hers}; from-tag={theirs}"
     wanted = f"{SOFTPHONE};ob"  # as whoever transfers has written it
-    sent = kit.request("INVITE", wanted, headers={"Replaces": replaces}, source=ALICE)[-1]
+    headers = {"Replaces": replaces, "Privacy": "id", "P-Asserted-Identity": "<tel:1>"}
+    kit.add_address(1, "192.0.2.1")
+    sent = kit.request("INVITE", wanted, headers=headers, source=ALICE)[-1]
     assert str(sent) == f"{OUTSIDE} INVITE {wanted}"
+    assert sent.header("P-Asserted-Identity") is None, "it is a phone"
 
 
 @pytest.mark.parametrize(

@@ -48,13 +48,14 @@ def test_one_datagram_does_not_cost_a_worker_its_calls(tmp_path):
 @pytest.mark.parametrize(
     ("method", "did", "routes"), [("NOTIFY", "", 1), ("INFO", "", 0), ("NOTIFY", "7.1", 0)]
 )
-def test_a_notify_keeps_us_in_the_path(tmp_path, method, did, routes):
+@pytest.mark.parametrize("more", ["", ", <sip:192.0.2.9;lr>"])
+def test_a_notify_keeps_us_in_the_path(tmp_path, method, did, routes, more):
     """Its receiver may not have heard of the subscription before (RFC 6665 §4.3), but of a call."""
     here = world(tmp_path)
     message = request(method)
     names = message.call_id, message.from_tag, did.encode()
     cookie = here.worker.signer.route_cookie(*names).decode()
-    route = f"Route: <sip:192.0.2.100:5060;lr{did and ';did=' + did};k={cookie}>"
+    route = f"Route: <sip:192.0.2.100:5060;lr{did and ';did=' + did};k={cookie}>{more}"
     sent = here.deliver(request(method, headers=route, to_tag="b").data, CALLER)
     assert len(sent[-1].message.values(RECORD_ROUTE)) == routes
 

@@ -9,9 +9,10 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.limits.bounds import BRANCHES
 from proxy.registrar.lookup import target_for
-from proxy.routing.fork_branch import best, still_at
+from proxy.routing.fork_branch import best, still_at, where_is
 from proxy.sip.message import parse
 from proxy.sip.patching import response
 from tests.scenarios.flow import Flow
@@ -183,6 +184,16 @@ def test_a_phone_that_names_another_port_of_its_host_is_where_it_was_called(call
     answer = parse(response(request(), 200, b"OK", b"b", contact))
     found = still_at(answer, target_for(b"sip:bob@" + called), address("192.0.2.2:5060"))
     assert found == (b"192.0.2.2:5060" if is_told else b"")
+
+
+@pytest.mark.parametrize(("host", "reached"), [(9, b"203.0.113.8:40001"), (7, b"")])
+def test_a_phone_that_names_the_host_that_it_has_registered_is_where_that_is(host, reached):
+    """Its NAT has public addresses on both sides."""
+    seen = address("203.0.113.8:40001")
+    way = Gateway(GatewayEntry("nat", "sip:203.0.113.8:40001"), 0, keeps_uri=True)
+    target = way.target(b"sip:bob@198.51.100.9", b"bob")  # one that is reached elsewhere
+    contact = b"Contact: <sip:bob@198.51.100.%d:6000>\r\n" % host
+    assert where_is(parse(response(request(), 200, b"OK", b"b", contact)), target, seen) == reached
 
 
 # -- what a policy has a part in ------------------------------------------------------------------

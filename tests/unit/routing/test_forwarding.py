@@ -179,8 +179,11 @@ def test_what_another_phone_has_said_still_counts(kit):
     for host in (4, 5):
         kit.register("sip:dave@example.com", f"sip:dave@192.0.2.{host}:5060")
     _, refuses, forwards = kit.request("INVITE", "sip:dave@example.com", **OUTSIDE)
-    kit.answer(refuses, 400)
+    kit.answer(refuses, 400, headers={"Contact": "<sip:carol@example.com>"})
     assert send_on(kit, forwards, "<sip:eve@example.net>")[-1].line == "400 Answer"
+    invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
+    sent = kit.answer(invite, 400, headers={"Contact": "<sip:carol@example.com>"})
+    assert sent[-1].line == "400 Answer", "which sends nothing on"
 
 
 @pytest.mark.parametrize(("less", "more"), [(";q=0", ";q=0.1"), (";q=0.999", "")])

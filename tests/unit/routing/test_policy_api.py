@@ -559,6 +559,13 @@ def test_what_on_reply_does_not_await_is_not_the_next_policys_fault(kit: Make) -
     assert one(office.request("MESSAGE", "sip:bob@example.com"), "MESSAGE")
 
 
+def test_a_reload_may_take_on_reply_away_while_it_rings(kit: Make) -> None:
+    office = kit(RECORDED, replying("reply.drop()"))
+    invite = one(office.receive(INVITE), "INVITE")
+    office.world.worker.on_reply = None
+    assert (lines(office.answer(invite, 180)), office.log) == (["192.0.2.1:5060 180 Answer"], [])
+
+
 def test_on_reply_is_a_plain_function(kit: Make) -> None:
     with pytest.raises(ConfigError, match="plain `def`"):
         kit("pass\n", "\nasync def on_reply(request, reply):\n    pass\n")

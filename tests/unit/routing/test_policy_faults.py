@@ -132,6 +132,7 @@ def test_a_question_may_be_asked_early(tmp_path: Path, password: str, status: in
 
 SENSELESS = {
     "request.hide(call_id='a b')": "no Call-ID begins with b'a b'",
+    "await request.http_get('ftp://192.0.2.80/')": "is no http or https URL",
     "request.add_path()": "only a REGISTER has a Path",
     "request.count('calls', -1)": "a figure only rises",
     "await request.relay_to(request.routes('030'), resource='x')": "have no resources",

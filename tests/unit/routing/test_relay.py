@@ -63,6 +63,15 @@ def test_a_side_that_is_where_our_route_says_is_not_named_anew(tmp_path, from_ca
         assert (relay.changes is not None) == is_told
 
 
+def test_a_side_that_is_at_its_contact_again_is_not_named_anew(tmp_path):
+    relay = relay_of(world(tmp_path), request(headers="Contact: <sip:a@192.0.2.1>", to_tag="b"))
+    relay.tokens = flow_token(relay.worker.signer, CALLER, b"c1", b"sip:a@192.0.2.1", b"1.2.3.4:5")
+    relay.tokens += b";names=forged"
+    relay.tell_new_address()
+    relay.show_names()
+    assert relay.changes is None
+
+
 def test_a_phone_is_called_from_the_listener_that_it_knows_while_there_is_one(tmp_path):
     relay = relay_of(world(tmp_path, "192.0.2.100:5060", "192.0.2.100:5070"), request(), 1)
     known = [b"192.0.2.100:5060", b"192.0.2.100:5080", b""]

@@ -100,7 +100,7 @@ def test_nobody_waits_for_what_was_never_asked(kit):
 
 
 def test_work_that_is_for_another_node_holds_up_no_other(kit):
-    @every(1, tag="vip")
+    @every(30 * 86_400, tag="vip")
     async def theirs(server: Server) -> None:
         server.count("theirs")
 
@@ -110,7 +110,7 @@ def test_work_that_is_for_another_node_holds_up_no_other(kit):
 
     runs = TimedRuns(NamedWords.create(None, 4), 1)
     works = TimedWork(kit.world.worker, runs, lambda row: True, lambda tag: False)
-    works.use([theirs, ours])
+    works.use([every(1, "vip")(theirs), ours])
     for passed, counted in ((2.4, 2), (0.2, 2), (0, 4)):
         works.look()
         assert kit.world.worker.toolbox.figures == {"ours": counted}

@@ -9,6 +9,7 @@ import pytest
 from proxy.sip.digest_client import MOST_ANSWERS, Login, parse
 from proxy.sip.message import Message
 from proxy.sip.message import parse as parse_message
+from workers.testing.policy_kit import md5
 
 # RFC 7616 §3.9.1
 HEAD = (
@@ -57,7 +58,7 @@ def test_the_examples_of_rfc_7616(algorithm, response):
     found = answer(HEAD + algorithm)
     assert found[b"response"] == response
     assert found[b"opaque"] == b"FQhe/qaU925kfnzjCev0ciny7QMkPqMAFRtzCUYo5tdS"
-    assert (found[b"qop"], found[b"nc"]) == (b"auth", b"00000001")
+    assert (found[b"qop"], found[b"nc"], found[b"cnonce"]) == (b"auth", b"00000001", CNONCE)
 
 
 @pytest.mark.parametrize(("algorithm", "name"), [("MD5-sess", "md5"), ("SHA-256-sess", "sha256")])
@@ -104,18 +105,19 @@ def test_auth_int_is_over_the_body_too():
 def test_without_qop_it_is_the_old_form():
     found = answer('Digest realm="a \\"b\\"", nonce="n", opaque=""')
     assert (found[b"realm"], found[b"opaque"]) == (b'a "b"', b"")
-    assert b"qop" not in found
-    assert b"cnonce" not in found
+    assert {*found} == {*b"username realm nonce uri response algorithm opaque".split()}
+    ha1, ha2 = md5('Mufasa:a "b":Circle of Life'), md5("GET:/dir/index.html")
+    assert found[b"response"].decode() == md5(f"{ha1}:n:{ha2}")
     assert answer('Digest realm="r", nonce="n", algorithm=MD5-sess')[b"cnonce"] == CNONCE
 
 
 def test_words_are_the_same_in_capitals():
-    assert answer('DIGEST realm="r", nonce="n", qop="auth-int, AUTH"')[b"qop"] == b"auth"
+    assert answer('DIGEST realm="r", Nonce="n", QOP="auth-int, AUTH"')[b"qop"] == b"auth"
 
 
 def test_nothing_is_said_to_what_we_do_not_know():
     unknown = 'Digest realm="x", nonce="1", qop="auth-conf"'
-    for value in ("Basic realm=x", 'Digest realm="x"', HEAD + "TOKEN", "Digest", unknown):
+    for value in ("Basic realm=x, nonce=1", 'Digest realm="x"', HEAD + "TOKEN", "Digest", unknown):
         assert not mufasa().learn(asking(value))
 
 

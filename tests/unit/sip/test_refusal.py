@@ -126,6 +126,18 @@ FROM_THERE = b";rport=40000;received=198.51.100.7"
             [b"Via: SIP/2.0/UDP a", b"From: 1", b"From: 2", b"To: \x01"],
             [b"Via: SIP/2.0/UDP a" + FROM_THERE, b"From: 1"],
         ),
+        (
+            [
+                b"odd",
+                b"v: SIP/2.0/UDP 198.51.100.7 ; rport ;; a ",
+                b"t: 1 ",
+                b"",
+                b"f: 1",
+                b"",
+                b"x",
+            ],
+            [b"Via: SIP/2.0/UDP 198.51.100.7;a" + FROM_THERE, b"To: 1"],
+        ),
         ([b"Via: what is this"], None),
     ],
 )

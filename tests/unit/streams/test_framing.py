@@ -190,7 +190,7 @@ def test_a_message_goes_to_whom_its_datagram_would(data):
     "lines",
     [
         b"Via: SIP/2.0/TCP h;branch=z9hG4bKa|Call-ID: c1@x|Call-ID: c2@x|Content-Length: 0",
-        b"VIA : SIP/2.0/TCP h ; Branch = z9hG4bKa|Call-ID : c1@x|i: c2@x|content-length : 0",
+        b"VIA : SIP/2.0/TCP h ; Branch = z9hG4bKa|Call: x|Call-ID : c1@x|i: c2|content-length : 0",
         b"v: SIP/2.0/TCP h;branch;branch=z9hG4bKa|Identity: x|i: c1@x|l: 0",
         b"Contact: <x>|Vi: x;branch=c|v\t: SIP/2.0/TCP h;branch=z9hG4bKa, x;branch=b|I :c1@x|L :0",
         b"Via: SIP/2.0/TCP h|\t;branch=z9hG4bKa|Via: SIP/2.0/TCP g;branch=b|i: c1@x|i: c2@x|l: 0",
