@@ -1185,3 +1185,11 @@ def test_a_crowded_table_keeps_calls_that_go_on_and_graves_of_this_second(tmp_pa
     store.set_time(WALL_MS + 3_000)
     assert (sweep.sweep_graves(0), hands.table.count) == (1, 85)
     assert hands.count("sipherd:dialogs_forgotten") == 1
+
+
+def test_the_values_of_a_profile_are_not_those_of_one_with_a_longer_name(hands):
+    profiles = Profiles(hands.members, ("user", "users"), ())
+    for name in (b"user", b"users"):
+        assert profiles.enter(profiles.key(name, b"of " + name), bytes(16), 1, 0, 0)
+    assert profiles.values(b"user", 0) == [(b"of user", 1)]
+    assert profiles.size(b"user", None, 0) == 1

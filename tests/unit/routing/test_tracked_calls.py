@@ -9,9 +9,11 @@ import pytest
 from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.due import OPTIONS_PING
 from proxy.dialog.rules import DialogRules
+from proxy.dialog.states import DialogState
 from proxy.routing.client.own_requests import END_HEADERS
 from proxy.routing.policy.request import Request
 from proxy.shm.cluster_page import ClusterPage
+from proxy.sip.message import parse
 from tests.scenarios.flow import Flow
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
@@ -242,3 +244,24 @@ def test_a_side_without_a_contact_is_owed_no_bye(tmp_path: Path) -> None:
     assert flow.run(["dialog alice UPDATE"])[0].startswith("bob <- UPDATE sip:bbb"), "as it came"
     flow.run(["end alice-2", "sweep", "reply alice 200 BYE", "wait 5", "sweep"])
     assert records(flow.world.dialog_table) == []
+
+
+@pytest.mark.parametrize(
+    ("anycast", "is_heard", "rings_on"),
+    [(False, False, False), (True, True, False), (True, False, True)],
+)
+def test_a_phone_that_is_silent_here_may_ring_for_another_node(
+    tmp_path, anycast, is_heard, rings_on
+):
+    """Where nodes share an address. Bob's other phone rings in any case."""
+    flow = Flow(tmp_path)
+    flow.run(["world dialogs=100", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
+    flow.run(["registered other 192.0.2.3:5060 user=bob"])
+    tracker = flow.world.worker.dialogs
+    tracker.store.rules = DialogRules(node=tracker.store.rules.node, anycast=anycast)
+    flow.run(["invite alice bob call_id=x", *["reply bob 100"] * is_heard])
+    rung = parse(flow.phones["bob"].reply(180, "INVITE"))
+    tracker.open(b"x\0alice1").provisional(rung, b"192.0.2.100:5060", b"192.0.2.2:5060")
+    flow.run(["reply other 180", *["wait 60", "reply other 180"] * 4])
+    legs = tracker.open(b"x\0alice1").record().callees
+    assert [leg.state == DialogState.EARLY for leg in legs] == [rings_on, True]

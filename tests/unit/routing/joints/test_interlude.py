@@ -309,3 +309,13 @@ def test_the_next_worker_lets_the_second_party_answer(tmp_path):
     office.turn()
     office.answer(second, THIRD)
     assert (office.asked(first), first.last("ACK").body.decode()) == (["INVITE", "ACK"], THIRD)
+
+
+def test_the_second_phone_of_the_first_party_hangs_up_for_itself_alone(tmp_path):
+    office = Connecting(tmp_path)
+    first, second = office.first, office.second
+    office.send(first, first.reply(200, "INVITE", headers=SDP, body=CARRIER, tag="late"))
+    office.turn()
+    assert office.send(first, first.in_dialog("BYE"))[-1].status == 200
+    office.answer(second, THIRD)
+    assert (first.last("ACK").to_tag, first.last("ACK").body.decode()) == (b"101", THIRD)

@@ -185,6 +185,9 @@ def test_who_is_called_first_may_let_it_ring():
     record = joints.open(dialog.key).record()
     assert (record.state, record.forwarded_by) == (DialogState.EARLY, b"carol@example.com")
     assert record.variables == {b"ticket": b"17"}
+    for _ in range(2):  # whose worker says each second that it is at it
+        assert not kit.advance(1)
+        assert joints.open(dialog.key).record().due > kit.world.worker.wall + 1
     kit.world.start_worker()  # the next one goes on with it
     assert not kit.advance(3)
     Telling(kit.world.joints).sweep()
@@ -243,3 +246,17 @@ def test_the_worker_of_a_call_is_told_to_go_on_with_it():
     assert [each.line for each in kit.world.collect()] == ["INVITE sip:carol@192.0.2.3:5060"]
     joints.told(data[1:].replace(dialog.key, b"gone\0tag\0"))  # it has ended meanwhile
     assert kit.world.collect() == []
+
+
+@pytest.mark.parametrize("rings_s", [0, 2])
+def test_workers_that_die_of_calling_the_first_party_give_it_up(rings_s):
+    """One that has let it ring for a while has died of something else."""
+    kit = Call().kit
+    both = [Party(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
+    key, called = begin_call(kit.world.joints.tracker, *both, {}, (b"one", b"two")).key, []
+    for _ in range(5):
+        kit.world.joints.own.look(key)
+        called.append(any(each.line.startswith("INVITE") for each in kit.world.collect()))
+        kit.advance(rings_s)
+        kit.world.start_worker()
+    assert called == [True] * 3 + [rings_s > 0] * 2

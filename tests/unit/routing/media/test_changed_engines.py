@@ -303,3 +303,21 @@ def test_an_engine_is_told_no_more_than_is_wanted(tmp_path):
     both |= {b"ICE": b"remove", b"SDES": [b"pad"]}
     assert offer == both | {b"command": b"offer", b"address-family": b"IP4"}
     assert answer == both | {b"command": b"answer", b"to-tag": b"bob"}
+
+
+def test_a_refusal_undoes_no_offer_of_the_other_side(pair):
+    call, first, _ = pair
+    call.ask(call.alice, "UPDATE", sdp(4002))
+    call.ask(call.bob, "UPDATE")
+    call.reply(call.alice, 500, "UPDATE")
+    assert call.reply(call.bob, 200, "UPDATE", sdp(5002)) == 15002
+    assert first.said() == ["offer alice2 bob 4002", "answer alice2 bob 5002"]
+
+
+def test_an_engine_that_was_silent_for_a_refused_change_is_not_told_to_let_go(pair):
+    call, first, _ = pair
+    engines = call.stage.world.worker.media.engines
+    first.silent = True
+    call.ask(call.alice, "INVITE", sdp(4002))
+    call.stage.wait(1)
+    assert first.name not in [name for name, _ in engines.owed], "it has the call until an answer"

@@ -138,3 +138,16 @@ def test_he_hears_it_if_a_media_server_refuses_as_the_worker_dies(tmp_path, leav
     stage.wait(0)
     told = [each for each in call.engine.said() if " media " in each]
     assert told == ["play media alice2"] * (leaves and not is_held)
+
+
+def test_who_waits_keeps_place_and_music_when_his_call_is_asked_after(tmp_path):
+    """The server sends its OPTIONS to itself, then."""
+    stage, _ = stage_with(tmp_path, "/music.wav")
+    caller, joints = stage.phone("carrier", "198.51.100.7:5060"), stage.world.joints
+    stage.send(caller, caller.request("INVITE", "sip:799@example.com", headers=SDP, body=sdp(4)))
+    stage.send(caller, caller.ack(caller.final_response("")))
+    stage.engine.said()
+    ((key, _),) = stage.world.dialog_table.scan(0, 10**6)[0]
+    joints.own.ask(key)
+    assert (stage.wait(1), stage.engine.said()) == ([], [])
+    assert joints.open(key).profiles() == [(b"parked", b"799@example.com")]
