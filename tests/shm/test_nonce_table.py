@@ -63,7 +63,7 @@ def test_the_oldest_makes_room_and_is_not_forgotten_as_used():
     table = fresh(1)
     assert (table.capacity, table.count) == (PLACES, 0)
     assert fresh(PLACES + 1).capacity == 2 * PLACES
-    for number in reversed(range(PLACES)):
+    for number in (9, 8, 1, 7, 0, 6, 2, 5, 3, 4):
         assert table.use(number + 1, NOW_MS + number, 1, 1, NOW) == ACCEPTED
     assert table.use(98, NOW_MS, 1, 1, NOW) == FORGOTTEN, "none is older"
     assert (table.count, table.evicted) == (PLACES, 0)
@@ -77,6 +77,9 @@ def test_the_oldest_makes_room_and_is_not_forgotten_as_used():
     for number in range(1, 2 * PLACES + 6):
         table.use(number, NOW_MS + number, 1, 1, NOW)
     assert (table.count, table.evicted) == (2 * PLACES, 5), "of all sets"
+    assert table.use(1, NOW_MS + 99, 1, 1, NOW) == EVICTING
+    assert table.use(3, NOW_MS + 99, 1, 1, NOW) == EVICTING
+    assert table.uses(1) is not None, "age counts, not the number"
 
 
 def test_what_has_expired_makes_room_without_a_word():

@@ -173,6 +173,14 @@ def test_every_way_through_a_table_meets_each_record_once(make_table, limit):
         assert sorted(due) == sorted(keys[bucket] for bucket in range(last - now, last + 1))
 
 
+def test_the_earliest_record_is_found_amidst_its_bucket(table):
+    for key, expires_at in zip(colliding(table, 3), (9, 7, 8), strict=True):
+        assert table.commit(key, 0, b"v", expires_at, 1)
+    assert earliest(table, 0, 999) == (7, 0)
+    table.arena.put_u32(table.bucket_at(9), 0xFFFFFFF0)
+    assert earliest(table, 0, 999) == (0, 0), "what is damaged is swept at once"
+
+
 def test_a_table_comes_back_as_it_was_left(tmp_path):
     path = str(tmp_path / "location")
     table = LocationTable.create(path, 1000, seed=3, boot_id=BOOT, created_at=5)

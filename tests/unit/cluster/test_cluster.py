@@ -463,6 +463,7 @@ def test_versions_hours_ahead_are_nobodys_clock(pair):
     assert "lead" in pair.clusters[2].links[1].trouble
     pair.run(110_000, 50)
     assert pair.holds(2, b"call")
+    assert standing(pair.clusters[2], pair.clusters[2].links[1], pair.now) == "has everything"
 
 
 def test_a_relayed_version_may_not_lead(pair):
@@ -491,6 +492,7 @@ def test_a_full_table_is_said_and_not_silent(pair):
     assert cluster.wire.tallies["refused"] == 2
     assert not cluster.comparison.is_synced()
     assert "holds its 1 records" in cluster.comparison.why()
+    assert not pair.sent(FrameKind.SYNC_ASK, 2), "there is no room for a snapshot either"
     store.apply = apply.__get__(store)  # type: ignore[method-assign]
     pair.run(6_000, 50)
     assert pair.holds(2, b"call")

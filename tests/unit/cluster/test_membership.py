@@ -167,3 +167,11 @@ def test_it_explains_itself():
     }
     (other,) = status.cluster_status(trio.clusters[2], trio.now)["peers"]  # type: ignore[misc]
     assert (other["behind"], other["it_is_behind"]) == (5, 0)
+    trio.keep = lambda s, t, frame: True
+    trio.run(1_000)
+    fields = ("behind", "it_is_behind", "heard_ms_ago", "equal_ms_ago")
+    for cluster in trio.clusters.values():
+        cluster.set_peers((3 - cluster.settings.node, 9), {})
+        there, unheard = status.cluster_status(cluster, trio.now)["peers"]  # type: ignore[misc]
+        assert [there[each] for each in fields[:2]] == [0, 0]
+        assert [unheard[each] for each in fields] == [None] * 4

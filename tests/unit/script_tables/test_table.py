@@ -76,6 +76,7 @@ def test_how_long(bench):
     assert bench.records.units == 1
     table.remove("ever")
     assert bench.records.units == 0  # though a record says so
+    assert bench.records.expires_at(b"x\0ever") == bench.now_ms + 600_000, "and is asked about then"
     assert table.increment("usual") == 1
     table.set("replaced", 1, seconds=0)
     table.set("replaced", 1, seconds=5)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import resource
 import socket
 import struct
@@ -120,11 +121,14 @@ def deliver(one: Bus, two: Bus, node: int, data: bytes, channel: int = DATA) -> 
 
 def test_frames_get_across(nodes: Nodes) -> None:
     one, two = nodes.pair()
-    assert deliver(two, one, 1, frame(2, b"back")) == frame(2, b"back")
+    assert deliver(two, one, 1, frame(2, b"")) == frame(2, b"")
+    nodes.meet(one, 2)
+    assert one.send(2, DATA, frame(1)), "the same list again costs no connection"
+    wait_for(lambda: take(two), two)
     assert deliver(one, two, 2, frame(1, b"beat"), BEAT) == frame(1, b"beat")
-    assert one.tallies["sent"] == two.tallies["received"] == 2
+    assert one.tallies["sent"] == two.tallies["received"] == 3
     assert one.tallies["sent_bytes"] == two.tallies["received_bytes"]
-    assert two.tallies["received_bytes"] == len(frame(1) + frame(1, b"beat"))
+    assert two.tallies["received_bytes"] == len(2 * frame(1) + frame(1, b"beat"))
     assert not one.is_failing, "it was, before there was a connection"
     assert not two.tallies["impostors"]
 
@@ -326,8 +330,8 @@ def test_what_is_no_message_of_ours_is_counted(plain: Nodes) -> None:
         raw.settimeout(0.01)
         said = bytearray()
         wait_for(lambda: READY_BACK in said or hear(raw, said), two)
-        raw.sendall(b"\x00\x05hello" + b"\x01\x02hi\x00\x02hi")
-        wait_for(lambda: take(two) or two.tallies["bad_frames"] == 2, two)
+        raw.sendall(b"\x00\x05hello" + b"\x01\x02hi\x00\x2d" + frame(1))
+        assert wait_for(lambda: take(two) or two.tallies["bad_frames"] == 2, two) is True
 
 
 def test_a_peer_that_does_not_read_costs_what_its_queue_holds(nodes: Nodes) -> None:
@@ -363,8 +367,13 @@ def test_nobody_there_costs_nothing(nodes: Nodes) -> None:
 
 
 def test_who_waits_leaves_the_processor_to_others() -> None:
+    poller, rung = Poller(), os.eventfd(1)
+    poller.register(rung)
+    assert poller.poll(0) == {rung}
+    poller.unregister(rung)
     began = time.monotonic()
-    assert Poller().poll(20) == set()
+    assert poller.poll(20) == set()
+    os.close(rung)
     assert time.monotonic() - began >= 0.02
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import orjson
 import pytest
 
-from proxy.cluster.counts import PIPE
+from proxy.cluster.counts import PIPE, PROFILE
 from proxy.cluster.frames import Frame, decode, encode
 from proxy.cluster.link import LinkState
 from proxy.cluster.messages import Beat, CountsTold, FrameKind, Hello
@@ -32,7 +32,7 @@ from proxy.shm.history import Event, EventKind
 from proxy.shm.in_parts import in_parts
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.script_records import ScriptRecords
-from proxy.shm.table_ids import DIALOGS, LOCATION
+from proxy.shm.table_ids import DESTINATIONS, DIALOGS, LOCATION, SCRIPTS
 from proxy.versions.hlc import HybridClock
 from tests.unit.workers.test_gateways import SETS
 from workers.clusterer import messengers, saved_state
@@ -305,7 +305,7 @@ def test_what_is_switched_off_is_shown_as_such(clusterer, child, is_later):
     said = {"db_id": 4, "description": "office", "sip_addr": "sip:192.0.2.2"}
     clusterer.topology.nodes = [
         each._replace(**said) if each.node == 2 else each for each in clusterer.topology.nodes
-    ]
+    ][::-1]
     off = {"cluster": 2, "node": 3, "status": False}
     assert clusterer.order("set_status", **off) == ""
     for cluster, capability in ((1, "usrloc-contact-repl"), (2, COUNTS[PIPE])):
@@ -436,6 +436,8 @@ def test_nor_is_a_node_synced_that_has_lost_one_table_of_its_policy(child, tmp_p
         memory.synced = [1]
         memory.write()
     assert found == [[], [1], []]
+    settings = Clusterer(child).topology.clusters[1].settings
+    assert (settings.tables, settings.later) == ((LOCATION, DESTINATIONS), (SCRIPTS,)), "for 0.1.0"
 
 
 def test_who_does_not_know_the_nodes_yet_does_not_forget_what_is_synced(clusterer):
@@ -450,8 +452,9 @@ def test_who_does_not_know_the_nodes_yet_does_not_forget_what_is_synced(clustere
 def test_the_places_on_gateways_are_divided_in_one_cluster(child):
     child.config = child.config.model_copy(update={"dialog": DialogSettings(enabled=True)})
     child.tables.profiles = ProfileTable.create(None, 16, 16)
-    found = Clusterer(child).topology.clusters
-    assert [found[number].replication.has_places for number in (1, 2)] == [True, False]
+    topology = Clusterer(child).topology
+    assert [topology.clusters[each].replication.has_places for each in (1, 2)] == [True, False]
+    assert [topology.kinds(each) for each in (1, 2)] == [[PROFILE, PIPE], [PIPE]]
 
 
 def test_the_first_gateway_can_be_resized_and_want_places_like_any(child):
@@ -500,7 +503,10 @@ def test_what_is_said_of_a_node_reaches_its_cluster(clusterer, child):
         node._replace(priority=99 - node.node, seed=True, no_ping_retries=6, db_id=1)
         for node in clusterer.topology.nodes
     ]
-    topology = Topology(child, clusterer.bus, clusterer.topology.memory, lambda: None)
+    woken: list[bool] = []
+    topology = Topology(child, clusterer.bus, clusterer.topology.memory, lambda: woken.append(True))
+    topology.set_nodes([each for each in nodes if each.node != 7])
+    assert (woken, [each.enabled for each in topology.clusters.values()]) == ([True], [False] * 2)
     topology.set_nodes(nodes)
     ahead = [topology.clock.observe((WALL + lead_s * 1_000) << 16, WALL) for lead_s in (29, 31)]
     assert ahead == [True, False]
@@ -561,7 +567,7 @@ def test_a_node_that_is_back_right_after_a_start_is_told(clusterer, child):
         assert [(event.kind, event.who) for event in events] == [
             (EventKind.NODE_BACK, who) for who in told
         ]
-        assert memory.reached == [2, 3]
+        assert saved_state.recall(child, WALL).reached == [2, 3]
 
 
 def test_a_node_without_a_key_is_told(child, lines):
@@ -587,7 +593,7 @@ def test_a_node_that_is_removed_is_not_lost(clusterer, child):
     assert clusterer.order("remove_node", cluster=2, node=3) == ""
     report.tick(SETTLING_MS + 1, WALL)
     assert child.tables.events.empty
-    assert clusterer.topology.memory.reached == [2]
+    assert saved_state.recall(child, WALL).reached == [2]
 
 
 def test_a_clusterer_that_is_slow_is_believed_and_one_that_hangs_is_not(clusterer, child):

@@ -32,7 +32,9 @@ from tests.unit.workers.test_tag_watch import VIP, Kernel
 from workers.child import Child
 from workers.clusterer import process as module
 from workers.clusterer import tag_watch
+from workers.clusterer.keys import generate
 from workers.clusterer.process import ClustererProcess
+from workers.clusterer.saved_state import recall
 from workers.internal_messages import CLUSTERER, InternalMessage
 from workers.mailbox import Mailbox
 from workers.settings.registrar_rules import rules_of
@@ -42,6 +44,7 @@ from workers.wakeups import Readers
 WALL = 1_700_000_000_000
 MANY = range(2, 30)
 CLUSTER = 0x309
+ACTIVATE = {"number": 5, "name": "activate", "arguments": {"tag": "vip"}}
 
 
 @pytest.fixture
@@ -168,7 +171,10 @@ def world(child: Child, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     child.clusterer = Mailbox.open(1 << 16)
     world, addresses = World(child), Addresses()
     world.addresses = addresses
-    naps = SimpleNamespace(register=int, poll=lambda wait_ms: world.poll(wait_ms, is_nap=True))
+    world.end_naps = []
+    naps = SimpleNamespace(
+        register=world.end_naps.append, poll=lambda wait_ms: world.poll(wait_ms, is_nap=True)
+    )
     clock = SimpleNamespace(thread_time_ns=int, monotonic=lambda: world.now / 1_000)
     monkeypatch.setattr(Child, "beat", lambda _: world.did.update(["sign of life"]))
     monkeypatch.setattr(module, "Bus", lambda *_: world)
@@ -227,35 +233,38 @@ COURSE = """
 9306 node 2: ACK 31 whole
 9400 a pipe lets somebody pass, after 216 turns
 9625 node 7: COUNTS 1
-10000 the tag is given to this node, after 219 turns
-10000 synced, {'5': ''}, bad frames 0, acts for ['vip'], node 2: [7, 0]
+10050 the tag is given to this node, after 220 turns
+10050 synced, {'5': ''}, bad frames 0, acts for ['vip'], node 2: [7, 0]
 10200 node 7: COUNTS 0
-10500 an address comes, after 222 turns
+10500 an address comes, after 223 turns
 10500 synced, {'5': ''}, bad frames 0, acts for ['vip', 'near'], node 2: [7, 7]
-10600 it leaves, after 223 turns
+10600 it leaves, after 224 turns
 10600 synced, {'5': ''}, bad frames 0, acts for ['vip'], node 2: [7, 0]
-10700 the tag is given to node 2, after 225 turns
+10700 the tag is given to node 2, after 226 turns
 10700 synced, {'5': ''}, bad frames 0, acts for [], node 2: [2, 0]
-10800 rows go there, after 228 turns
+10800 rows go there, after 229 turns
 10800 node 7: ROWS
-10900 and come, after 229 turns
-11000 frames of another cluster come, after 233 turns
+10900 and come, after 230 turns
+11000 frames of another cluster come, after 234 turns
 12000 synced, {'5': ''}, bad frames 2, acts for [], node 2: [2, 0]
-12000 nothing happens, after 239 turns
-21000 node 2 leaves, after 287 turns
+12000 nothing happens, after 240 turns
+21000 node 2 leaves, after 288 turns
 21000 node 2: BYE
 21200 synced, {'5': ''}, bad frames 2, acts for ['vip'], node 2: [2, 0]
-21500 nobody can hear of a telephone, after 292 turns
-22000 the server stops, after 297 turns
+21500 nobody can hear of a telephone, after 293 turns
+22000 the server stops, after 298 turns
 24000 node 7: BYE
-set_peers 1, sign of life 495, admit 495, mend 43, close 1
+set_peers 1, sign of life 496, admit 496, mend 43, close 1
 """
 
 
 def test_when_a_clusterer_does_what(world, child, lines):
     process = ClustererProcess(child)
     world.join(process.clusters[CLUSTER])
-    editor = Editor(child.tables.location, rules_of(child), HybridClock())
+    pipes, editor = (
+        child.tables.pipes,
+        Editor(child.tables.location, rules_of(child), HybridClock()),
+    )
 
     def here(*users: int) -> None:
         """Telephones register at a worker, which wakes those who follow changes."""
@@ -273,9 +282,7 @@ def test_when_a_clusterer_does_what(world, child, lines):
             one.version, one.origin = (WALL + world.now) << 16, 2
             world.store.commit(LOCATION, b"%d@example.org" % user, binding.encode([one]), "edge")
 
-    activate = {"number": 5, "name": "activate", "arguments": {"tag": "vip"}}
-    order = bytes((InternalMessage.ORDER,)) + orjson.dumps(activate)
-    pipes = child.tables.pipes
+    order = bytes((InternalMessage.ORDER,)) + orjson.dumps(ACTIVATE)
     rows = bytes((InternalMessage.ROWS,)) + b"\2\0rows"
     answer = encode(Frame(FrameKind.ROWS, CLUSTER, 2, 7, 1, 1, b"more"))
     event = bytes((InternalMessage.EVENT,)) + b"event"
@@ -291,7 +298,7 @@ def test_when_a_clusterer_does_what(world, child, lines):
             (9_300, "many register there", lambda: there(*MANY)),
             (9_302, "one here", lambda: here(31)),
             (9_400, "a pipe lets somebody pass", lambda: pipes.check(b"p", 9, TAILDROP, world.now)),
-            (10_000, "the tag is given to this node", lambda: child.clusterer.put(order)),
+            (10_050, "the tag is given to this node", lambda: child.clusterer.put(order)),
             (10_500, "an address comes", lambda: world.addresses.change({VIP})),
             (10_600, "it leaves", lambda: world.addresses.change(set())),
             (10_700, "the tag is given to node 2", lambda: world.peer.activate("vip", 0, WALL)),
@@ -306,9 +313,35 @@ def test_when_a_clusterer_does_what(world, child, lines):
         )
     )
     assert process.serve() == 0
+    assert world.end_naps == [child.stop_fd, child.parent_fd]
+    assert process.topology.ticked_at == world.now, "an operator's comparison is due by this"
     assert os.eventfd_read(child.reader_eventfds[READER_STORAGE]) == 2, "whenever some came"
     world.said.append(", ".join(f"{name} {count}" for name, count in world.did.items()))
     assert "\n".join(world.said) == COURSE.strip()
     ((*_, asked),) = child.tables.questions.pop(9)
     assert decode_question(asked) == StorageQuery(Kind.ROWS, CLUSTERER, 2, [b"more"])
     assert "nodes are not authenticated bind=127.0.0.1:5555" in "".join(lines)
+
+
+@pytest.mark.parametrize("of_database", [False, True])
+def test_how_a_clusterer_with_keys_begins(of_database, world, child, lines, tmp_path):
+    """With the nodes of its file less those that were removed, or with a question for them."""
+    keys = {"insecure": False, "key_file": tmp_path / "key", "peer_keys": {2: "x" * 40}}
+    generate(keys["key_file"])
+    given = {**keys, "tags": {}, "from_database": of_database}
+    cluster = child.config.cluster.model_copy(update=given)
+    child.config = child.config.model_copy(update={"cluster": cluster})
+    memory = recall(child, WALL)
+    memory.standing = [("remove_node", {"cluster": CLUSTER, "node": 2})]
+    memory.write(), child.tables.cluster.set_incarnation(memory.epoch)
+    world.now, process = 9_000, ClustererProcess(child)
+    process.attend(())
+    assert [each.links for each in process.clusters.values()] == [{}] * (not of_database)
+    asked = [decode_question(data).kind for *_, data in child.tables.questions.pop(9)]
+    assert (asked, process.due > world.now) == ([Kind.NODES] * of_database, True)
+    assert "not authenticated" not in "".join(lines)
+    for news in (lambda: process.orders.answer(5), lambda: process.topology.set_nodes([])):
+        process.attend(())
+        assert process.poll_timeout() > 0
+        news()
+        assert process.poll_timeout() == 0

@@ -340,6 +340,9 @@ def test_of_a_pair_the_node_with_the_tags_tells_the_calls(pair_and_site):
         one.call(number)
         two.call(number)  # replicated
     three.call(10)
+    ended = one.call(20, key=b"all\0")
+    sites.run(200)
+    one.hang_up(ended, b"all\0")
     for active in (one, two, one):
         for site in (one, two):
             site.page.set_tag(b"vip", 1, active=site is active)

@@ -118,6 +118,7 @@ def test_a_tag_follows_its_address(tag, here, was_here, decision):
 
 def test_an_address_that_comes_and_leaves(trio, log, lines, kernel):
     node = Node(ME, trio, log, str(VIP))
+    node.start({2: Trio(tags=()).clusters[ME], 1: trio.clusters[ME]})
     assert node.watch.fd == kernel.fd
     assert not node.tick()
     kernel.here.add(VIP)
@@ -192,7 +193,7 @@ def test_of_two_nodes_the_one_the_address_moved_to_acts(trio, log, monkeypatch):
     ("says_so", "address", "takes_part"),
     [(True, "", True), (False, "", True), (True, str(VIP), True), (True, "", False)],
 )
-def test_a_node_that_stops_hands_its_tags_over(says_so, address, takes_part, log, kernel):
+def test_a_node_that_stops_hands_its_tags_over(says_so, address, takes_part, log, lines, kernel):
     trio = Trio(3)
     trio.run(3_000)
     nodes = {number: Node(number, trio, log, address) for number in (2, 3)}
@@ -211,6 +212,7 @@ def test_a_node_that_stops_hands_its_tags_over(says_so, address, takes_part, log
             node.tick()
             assert not (address and node.acts)
     is_left = says_so and not address  # who is killed comes back, or loses an address
+    assert sum("tag inherited tag=vip node=1" in line for line in lines) == is_left
     assert (nodes[2].acts, nodes[3].acts) == (
         is_left and takes_part,
         is_left and not takes_part,  # node 2 was taken out for work
