@@ -188,6 +188,10 @@ def world(child: Child, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
         os.close(fd)
 
 
+ROWS = bytes((InternalMessage.ROWS,)) + b"\2\0rows"
+EVENT = bytes((InternalMessage.EVENT,)) + b"event"
+FOREIGN = encode(Frame(FrameKind.COUNTS, 9, 2, 7, 1, 1))
+ANSWER = encode(Frame(FrameKind.ROWS, CLUSTER, 2, 7, 1, 1, b"more"))
 COURSE = """
 0 not synced, {}, bad frames 0, acts for [], node 2: [0, 0]
 0 an event waits for node 2, after 1 turns
@@ -261,10 +265,8 @@ set_peers 1, sign of life 496, admit 496, mend 43, close 1
 def test_when_a_clusterer_does_what(world, child, lines):
     process = ClustererProcess(child)
     world.join(process.clusters[CLUSTER])
-    pipes, editor = (
-        child.tables.pipes,
-        Editor(child.tables.location, rules_of(child), HybridClock()),
-    )
+    editor = Editor(child.tables.location, rules_of(child), HybridClock())
+    pipes = child.tables.pipes
 
     def here(*users: int) -> None:
         """Telephones register at a worker, which wakes those who follow changes."""
@@ -283,13 +285,9 @@ def test_when_a_clusterer_does_what(world, child, lines):
             world.store.commit(LOCATION, b"%d@example.org" % user, binding.encode([one]), "edge")
 
     order = bytes((InternalMessage.ORDER,)) + orjson.dumps(ACTIVATE)
-    rows = bytes((InternalMessage.ROWS,)) + b"\2\0rows"
-    answer = encode(Frame(FrameKind.ROWS, CLUSTER, 2, 7, 1, 1, b"more"))
-    event = bytes((InternalMessage.EVENT,)) + b"event"
-    foreign = encode(Frame(FrameKind.COUNTS, 9, 2, 7, 1, 1))
     world.steps.extend(
         (
-            (0, "an event waits for node 2", lambda: child.clusterer.put(event)),
+            (0, "an event waits for node 2", lambda: child.clusterer.put(EVENT)),
             (8_000, "all is synced", int),
             (9_000, "a telephone registers here", lambda: here(1)),
             (9_100, "one registers there", lambda: there(1)),
@@ -302,9 +300,9 @@ def test_when_a_clusterer_does_what(world, child, lines):
             (10_500, "an address comes", lambda: world.addresses.change({VIP})),
             (10_600, "it leaves", lambda: world.addresses.change(set())),
             (10_700, "the tag is given to node 2", lambda: world.peer.activate("vip", 0, WALL)),
-            (10_800, "rows go there", lambda: child.clusterer.put(rows)),
-            (10_900, "and come", lambda: world.inbox.append(answer)),
-            (11_000, "frames of another cluster come", lambda: world.inbox.extend([foreign] * 2)),
+            (10_800, "rows go there", lambda: child.clusterer.put(ROWS)),
+            (10_900, "and come", lambda: world.inbox.append(ANSWER)),
+            (11_000, "frames of another cluster come", lambda: world.inbox.extend([FOREIGN] * 2)),
             (12_000, "nothing happens", int),
             (21_000, "node 2 leaves", world.leave),
             (21_500, "nobody can hear of a telephone", lambda: here(32)),
