@@ -202,7 +202,7 @@ def answered(endpoint: ControlEndpoint, line: bytes) -> bytes:
         (b'{"id": 1, "method": "which"}', -32_600),
         (orjson.dumps([REQUEST] * 101), -32_600),
         (orjson.dumps({**REQUEST, "jsonrpc": "1.0"}), -32_600),
-        (orjson.dumps({**REQUEST, "params": 3}), -32_600),
+        *((orjson.dumps({**REQUEST, name: 3}), -32_600) for name in ("params", "method")),
         (orjson.dumps({**REQUEST, "id": [1]}), -32_600),
         (orjson.dumps({**REQUEST, "method": "nope"}), -32_601),
         (orjson.dumps({**REQUEST, "method": "auth_show"}), -32_602),

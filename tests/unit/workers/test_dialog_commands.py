@@ -16,7 +16,7 @@ from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.versions.hlc import HybridClock
 from workers.child import Child
 from workers.control.commands import Commands
-from workers.control.commands.b2b import BRIDGING, SERVER, party
+from workers.control.commands.b2b import BRIDGED, BRIDGING, SERVER, party
 from workers.control.commands.command import CommandError
 from workers.dialogs import StateLog, tracker_of
 from workers.internal_messages import InternalMessage
@@ -114,10 +114,9 @@ def test_of_two_joined_calls_who_was_there_first_is_the_first(desk, named, flag,
     for call, here, there in zip(calls, ends, reversed(ends), strict=True):
         assert call.change(partial(joined, here=here, there=there))
     (shown,) = desk.ask("b2b_list")["Tuples"]
-    assert [(each["key"], each["type"]) for each in shown["BRIDGE_ENTITIES"]] == [
-        ("call-anna;tag-anna;bob", SERVER),
-        ("call-ben;tag-ben;bob", SERVER),
-    ]
+    anna, ben = "call-anna;tag-anna;bob", "call-ben;tag-ben;bob"
+    sides = [(each["key"], each["peer"], each["type"]) for each in shown["BRIDGE_ENTITIES"]]
+    assert (shown["state"], sides) == (BRIDGED, [(anna, ben, SERVER), (ben, anna, SERVER)])
     call = {"dialog_id": f"call-{named}", "new_uri": "sip:dora@example.com"}
     assert desk.ask("b2b_bridge", **call, flag=flag) == "OK"
     if flag is None and ";" in named:  # this side of the two
@@ -177,8 +176,8 @@ def test_who_is_moved_makes_an_offer_if_the_file_says_so(child, renegotiates):
     assert desk.ask("b2b_trigger_scenario", scenario_id="desk", **parties) == "OK"
     (call,) = (each for each in desk.ask("dlg_list")["Dialogs"] if "b2b" in each["callid"])
     key = key_of(call["callid"].encode(), call["caller_tag"].encode())
-    plan = Plan.decode(decode(key, desk.table.snapshot(key)[0]).plan)
-    assert plan.asks == int(renegotiates)
+    plan = Plan.decode((record := decode(key, desk.table.snapshot(key)[0])).plan)
+    assert (plan.asks, plan.silent, abs(record.due - time.time()) < 60) == (renegotiates, 1, True)
     then = Plan.decode(plan.then)
     assert b'To: "Ben" <sip:a@example.com>' in then.refer, "whom he sees as his caller"
     assert then.new != key, "each has a call of his own"
