@@ -7,7 +7,7 @@ from proxy.routing.hiding.call_ids cimport call_id_shown
 from proxy.routing.signing.seal cimport opened
 from proxy.routing.hiding.shown cimport contacts_shown, lines_of, rewritten
 from proxy.routing.signing.signer cimport Signer
-from proxy.sip.grammar cimport cut
+from proxy.sip.grammar cimport cut, holds
 from proxy.sip.headers cimport Via, parse_via, split_commas
 from proxy.sip.message cimport Message, parse
 

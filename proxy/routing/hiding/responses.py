@@ -30,7 +30,7 @@ from proxy.sip.headers import parse_via, split_commas
 from proxy.sip.message import Message, parse
 
 if not cython.compiled:
-    from proxy.sip.grammar import cut
+    from proxy.sip.grammar import cut, holds
 
 if TYPE_CHECKING:
     from proxy.routing.relay import Relay
@@ -90,7 +90,7 @@ def concealed(
         side = TO_CALLER if kind == TO_CALLEE else TO_CALLEE
         changes |= contacts_shown(worker.signer, hidden, side, message)
         # after a transfer it may be the call of who answers alone that has a session with us
-        has_timers = hidden.has_timers or (hidden.is_tracked and TAGS in found[0])
+        has_timers = hidden.has_timers or (hidden.is_tracked and holds(found[0], TAGS))
         if has_timers and message.status >= 200 and message.cseq_method in REFRESHING:
             timed, lines = answer_timed(worker, dialog, message, found[3], kind != TO_CALLEE)
             changes |= timed
