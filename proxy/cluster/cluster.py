@@ -335,7 +335,9 @@ class Cluster:
 
     def _on_counts(self, link: Link, frame: Frame, now: int, wall: int) -> None:
         told = CountsTold.decode(frame.body)
-        self.counts.hear(link.peer, frame.epoch, frame.sequence, list(told.counts), now)
+        refused = self.counts.hear(link.peer, frame.epoch, frame.sequence, list(told.counts), now)
+        if refused:
+            self.wire.tallies["counts_refused"] += refused
 
     def set_peers(self, peers: tuple[int, ...], priorities: dict[int, int]) -> None:
         """Who belongs to the cluster now (clusterer_reload, clusterer_remove_node)."""

@@ -34,7 +34,6 @@ class Counts:
     def __init__(self, expire_ms: int) -> None:
         self.expire_ms = expire_ms
         self.own: dict[Name, int] = {}
-        self.refused = 0
         self.disabled: set[int] = set()  # kinds an operator took out
         self._changed: dict[Name, int] = {}
         self._gone: set[Name] = set()  # not ours any more; told once more, as a frame may get lost
@@ -73,11 +72,14 @@ class Counts:
 
     def hear(
         self, node: int, epoch: int, stamp: int, told: list[tuple[int, bytes, int]], now: int
-    ) -> None:
-        """A peer's counts of incarnation `epoch`; the higher stamp is the later."""
-        slot = self._slots.setdefault(node, _Slot(epoch))
+    ) -> int:
+        """A peer's counts of incarnation `epoch`; the higher stamp is the later.
+
+        For how many there was no room.
+        """
+        slot, refused = self._slots.setdefault(node, _Slot(epoch)), 0
         if epoch < slot.epoch:
-            return
+            return 0
         if epoch > slot.epoch:
             slot.epoch = epoch
             self.drop(node)
@@ -88,11 +90,12 @@ class Counts:
             if old is not None and old[1] >= stamp:
                 continue
             if old is None and len(slot.counts) >= bounds.COUNTS_PER_NODE:
-                self.refused += 1
+                refused += 1
                 continue
             slot.counts[kind, name] = (count, stamp, now)
             same = old is not None and old[0] == count
             (self._repeats if same else self._news)[node, kind, name] = None
+        return refused
 
     def set_enabled(self, kind: int, enabled: bool) -> None:
         """Neither tell nor take counts of a kind, or do so again (clusterer_set_cap_status)."""

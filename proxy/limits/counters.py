@@ -375,7 +375,7 @@ CLUSTER_STALE_FRAMES: Final = counter("sipherd:cluster_stale_frames")
 CLUSTER_UNKNOWN_FRAMES: Final = counter("sipherd:cluster_unknown_frames")
 """Frames of an unknown kind."""
 CLUSTER_COUNTS_REFUSED: Final = counter("sipherd:cluster_counts_refused")
-"""Other nodes' counts of calls without room here: raise `[dialog] capacity`."""
+"""Other nodes' counts without room here: raise `[dialog] capacity`; 65,536 of each is the most."""
 CLUSTER_IMPOSTORS: Final = counter("sipherd:cluster_impostors")
 """Frames in another node's name: check the keys."""
 CLUSTER_CONNECTIONS_REFUSED: Final = counter("sipherd:cluster_connections_refused")

@@ -38,6 +38,7 @@ OF_A_CLUSTER: Final = {
     "records": ids.CLUSTER_RECORDS_SENT,
     "applied": ids.CLUSTER_RECORDS_APPLIED,
     "refused": ids.CLUSTER_RECORDS_REFUSED,
+    "counts_refused": ids.CLUSTER_COUNTS_REFUSED,
     "clock_leads": ids.CLUSTER_CLOCK_LEADS,
     "hellos_refused": ids.CLUSTER_HELLOS_REFUSED,
     "overruns": ids.CLUSTER_OVERRUNS,

@@ -30,6 +30,7 @@ from proxy.cluster.settings import Pace
 from proxy.cluster.standing import standing
 from proxy.cluster.status import clusterer_list_cap
 from proxy.errors import TableFull
+from proxy.limits import bounds
 from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
 from proxy.registrar.record import binding_count
@@ -187,6 +188,14 @@ def say(
     """Let a node get a frame that another may have sent long ago."""
     frame = Frame(kind, 1, source, target, trio.epochs[source], sequence, body)
     trio.clusters[target].step(encode(frame), trio.now, trio.wall(target))
+
+
+def test_counts_that_find_no_room_are_counted(pair, monkeypatch):
+    monkeypatch.setattr(bounds, "COUNTS_PER_NODE", 1)
+    told = CountsTold(tuple((1, name, 1) for name in (b"a", b"b", b"c")))
+    for sequence in (7, 8):
+        say(pair, FrameKind.COUNTS, 1, 2, told.encode(), sequence)
+    assert pair.clusters[2].wire.tallies["counts_refused"] == 4
 
 
 def test_who_is_heard_again_is_followed_although_it_has_not_noticed_anything(pair):

@@ -85,11 +85,10 @@ def test_a_count_below_zero_is_a_mistake_of_ours():
 def test_a_peer_cannot_fill_our_memory():
     counts = Counts(10_000)
     told = [(PROFILE, b"%d" % number, 1) for number in range(bounds.COUNTS_PER_NODE + 1)]
-    counts.hear(2, 1, 1, told, 0)
-    assert counts.refused == 1
+    assert counts.hear(2, 1, 1, told, 0) == 1
     assert counts.total(PROFILE, told[-1][1], 0) == 0
-    counts.hear(2, 1, 2, [told[-1], (PROFILE, b"0", 7)], 0)
-    assert (counts.total(PROFILE, b"0", 0), counts.refused) == (7, 2)
+    assert counts.hear(2, 1, 2, [told[-1], (PROFILE, b"0", 7), (PROFILE, b"x", 1)], 0) == 2
+    assert counts.total(PROFILE, b"0", 0) == 7
 
 
 def test_a_node_can_be_dropped():
