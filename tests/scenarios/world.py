@@ -19,10 +19,18 @@ def policy_from(path: Path) -> Policy:
     return load_policy(path).on_request
 
 
+def script_of(policy: Policy, on_reply: Any = None) -> Script:
+    """A script of the functions beside a policy. That one of them hides says nothing about it."""
+    functions = (policy, *getattr(policy, "__globals__", {}).values())
+    codes = [getattr(each, "__code__", None) for each in functions]
+    named = frozenset(name for code in codes for name in getattr(code, "co_names", ()))
+    return Script(policy, on_reply, named=named - {"hide", "stand_between"})
+
+
 class World(FakeWorker):
     """A rehearsal of a policy that is a function of the tests, or of the shipped one."""
 
     def __init__(self, folder: Path, policy: Policy | Script | None = None, **options: Any) -> None:
         if not isinstance(policy, Script):
-            policy = Script(policy or policy_from(DEFAULT_POLICY))
+            policy = script_of(policy) if policy else load_policy(DEFAULT_POLICY)
         super().__init__(folder, policy, **options)

@@ -67,11 +67,7 @@ class Script:
         return self._names("transfer", "park", "on_hang_up")
 
     def _names(self, *methods: str) -> bool:
-        if not self.named.isdisjoint(methods):
-            return True
-        names = getattr(self.on_request, "__globals__", {})
-        codes = [getattr(each, "__code__", None) for each in (self.on_request, *names.values())]
-        return any(not {*methods}.isdisjoint(getattr(code, "co_names", ())) for code in codes)
+        return not self.named.isdisjoint(methods)
 
     def test_itself(self) -> None:
         """Run the script's `self_test`, if it has one. Raises ConfigError when that fails."""

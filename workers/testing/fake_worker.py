@@ -166,7 +166,8 @@ class FakeWorker:
             tracker.subscriptions = Subscriptions(self.watchers, self.worker.clock)
             track(self.worker, tracker)
             self.joints = join_calls(self.worker, tracker)
-        self.worker.on_reply, self.worker.transfers = self.script.on_reply, self.script.transfers
+        self.worker.on_reply = self.script.on_reply
+        self.worker.hides, self.worker.transfers = self.script.hides, self.script.transfers
         self.worker.trying_after = self.trying_after
         self.cores.append(ProxyCore(self.worker, self.script.on_request))
         self.core.renames = self.script.renames

@@ -14,8 +14,7 @@ from proxy.routing.client.own_requests import OwnRequests
 from proxy.routing.policy.request import Request
 from proxy.routing.reply import Reply
 from tests.scenarios.telephone import Telephone
-from tests.scenarios.world import Sent, World, address
-from workers.settings.policy_script import Script
+from tests.scenarios.world import Sent, World, address, script_of
 from workers.settings.storage import DialogSettings
 
 ALICE, BOB = address("192.0.2.1:5060"), address("192.0.2.2:5060")
@@ -31,7 +30,7 @@ class Call:
         self.contact = contact
         self.judged: list[Validity] = []
         self.fixed: list[tuple[bytes, bytes]] = []
-        script = Script(self.on_request, self.on_reply)
+        script = script_of(self.on_request, self.on_reply)
         self.world = World(folder, script, dialogs=DialogSettings(enabled=True))
         self.alice, self.bob = Telephone("alice", ALICE), Telephone("bob", BOB)
 
