@@ -124,6 +124,8 @@ def test_who_has_a_login_of_its_own_in_a_table_keeps_it_beside_our_name() -> Non
     second = GatewayEntry("second", "sip:192.0.2.52", priority=0)
     found = groups_of(sets, {"groups": {"a": {"0": [own.row, second.row]}}})["a"].members
     assert found == [own._replace(our_name=NAME), second]
+    sets["c"] = GatewaySetSettings(table="dispatcher")
+    assert [*groups_of(sets, {"groups": {}})] == ["a", "b"], "no rows, no numbers"
 
 
 def test_an_account_at_another_port_is_registered_there():

@@ -31,7 +31,7 @@ def changes(text: str) -> str:
     ("text", "expected"),
     [
         (
-            "20260105T080000|20260105T180000||WEEKLY|||MO,we",
+            "20260105t080000 | 20260105T180000| |WEEKLY|||MO, we",
             "01.08 01.18 03.08 03.18 08.08 08.18 10.08 10.18",
         ),
         ("20260105T080000|20260105T180000||WEEKLY|20260603T070000||MO,WE", "01.08 01.18"),  # until
@@ -85,7 +85,7 @@ def changes(text: str) -> str:
             LUNCH + "/" + BERLIN + ONCE + "&" + BERLIN + OFFICE,
             "01.12 01.14 05.12 05.14 08.10 08.16 12.12 12.14",
         ),
-        (OFFICE + "&(" + BERLIN + LUNCH + "/" + BERLIN + ONCE + ")", "01.12 01.14 08.10 08.16"),
+        (f"{OFFICE} & ( {BERLIN}{LUNCH} / {BERLIN}{ONCE} ) ", "01.12 01.14 08.10 08.16"),
     ],
 )
 def test_a_recurrence_holds_at_its_times(text, expected):
@@ -129,6 +129,7 @@ def test_the_clock_of_this_machine_holds_in_summer_and_winter(month, monkeypatch
             datetime(2026, month, 5, hour, tzinfo=ZoneInfo("Europe/Berlin")) for hour in range(24)
         ]
         assert [now.hour for now in day if holds(now)] == list(range(8, 18))
+        assert all(map(parse("||||MONTHLY||||5"), day))
     finally:
         monkeypatch.undo()
         time.tzset()
@@ -146,6 +147,7 @@ def test_the_clock_of_this_machine_holds_in_summer_and_winter(month, monkeypatch
         ("20260101T000000|||MONTHLY|||1MO,6MO", "no month has a 6MO"),
         ("20260101T000000|||YEARLY|||-9MO||||12", "no month has a -9MO"),
         ("20260101T000000|||YEARLY|||54MO", "no year has a 54MO"),
+        ("20260101T000000|||WEEKLY|||DI", "no day of the week"),
         ("(20260101T000000", "left open"),
         ("(20260101T000000(", "left open"),
         ("20260101T000000||PT", "is no duration"),
