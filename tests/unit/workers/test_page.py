@@ -158,7 +158,8 @@ def test_failures_of_one_cause_are_one_line_and_the_last_comes_first(child, keep
 def test_a_gateway_is_blamed_for_an_hour_and_with_its_last_words(child, keeper):
     for number, (minutes, code) in enumerate(((61, 500), (59, 501), (58, 502), (57, 503))):
         assert "All is well." in page(child)
-        call = CALL._replace(at_ms=(NOW - 60 * minutes) * 1_000, call_id=b"%d" % number, **NORTH)
+        at_ms = int(time.time() - 60 * minutes) * 1_000  # NOW may be minutes ago
+        call = CALL._replace(at_ms=at_ms, call_id=b"%d" % number, **NORTH)
         keeper.keep(call._replace(code=code, gateways=b"south north"))
     found = words(page(child))
     assert "Gateway north refused the last 3 calls: 503. Gateway south refused the last 3" in found
