@@ -13,6 +13,7 @@ from proxy.sip.message import Message
 from proxy.sip.uri import Uri
 
 EMERGENCY = (b"112", b"911", b"urn:service:sos", b"esnet")  # unless configured
+SOS = re.compile(rb"urn:service:sos(?![\w-])", re.IGNORECASE)  # RFC 5031
 LOOKED_AT = 2_048  # bytes of a datagram that nobody has read yet
 
 
@@ -38,14 +39,15 @@ class EmergencyNames:
         """Whether a request belongs to an emergency call."""
         if self._called.match(request.request_uri) or self._called.match(request.to_uri):
             return True
-        if b"esource-" not in request.data:  # asked of every request that is to be refused
+        data = request.data  # this is asked of every request that is to be refused
+        if data.find(b"esource-") < 0 and data.find(b"ESOURCE-") < 0:
             return False
         return any(self._space.search(value) for value in request.named(b"Resource-Priority"))
 
     def dialled(self, uri: Uri) -> bytes:
-        """The user part of a Request-URI as gateways know it: for a service, the first number."""
-        is_service = uri.scheme == b"urn" and len(self.numbers) > 0
-        return self.numbers[0] if is_service else uri.user
+        """The user part of a Request-URI as gateways know it: for `sos`, the first number."""
+        is_sos = uri.scheme == b"urn" and (SOS.match(uri.raw) or self._called.match(uri.raw))
+        return self.numbers[0] if is_sos and self.numbers else uri.user
 
     def is_number(self, user: bytes) -> bool:
         """Whether a user part is an emergency number: no gateway gets another one for it."""

@@ -23,6 +23,7 @@ MARK = "Resource-Priority: dsn.flash, esnet.1"
         ("tel:911", "", True),
         ("SIPS:911;phone-context=+1@example.com", "", True),
         ("sip:bob@example.com", "resource-priority: ESNET.1", True),
+        ("sip:bob@example.com", "RESOURCE-PRIORITY: esnet.1", True),
         ("sip:0112@example.com", "", False),
         ("urn:service:sos", "", True),
         ("urn:service:sos.fire", "", True),
@@ -118,3 +119,10 @@ def test_the_route_of_the_number_is_that_of_the_service(tmp_path, called):
     body = "await request.relay_to(request.routes())"
     kit = with_policy(tmp_path, body, gateways=gateways, routes={"112": ["north"]})
     assert str(kit.request("INVITE", called)[-1]) == "192.0.2.50:5060 INVITE sip:112@192.0.2.50"
+
+
+def test_no_other_service_is_dialled_as_an_emergency():
+    names = EmergencyNames([b"112", b"urn:service:rescue"])
+    services = (b"SOS.fire", b"rescue", b"counseling", b"sosial", b"sos-test")
+    dialled = [names.dialled(parse_uri(b"urn:service:" + each)) == b"112" for each in services]
+    assert dialled == [True, True, False, False, False]
