@@ -56,6 +56,7 @@ _PERIODS: Final = {
 }
 _STEPS: Final = {DAILY: timedelta(days=1), WEEKLY: timedelta(days=7)}
 _WEEKS: Final = {"month": 5, "year": 53}  # how often it has a day of the week, at most
+_LATE_YEAR: Final = 9968  # a leap year, after which every kind of year still comes
 _FIRST: Final = datetime(1970, 1, 1)
 _DAY: Final = re.compile(r"([+-]?\d+)?([A-Z]{2})")
 _START: Final = re.compile(r"\d{8}(T\d{6}Z?)?", re.IGNORECASE)
@@ -209,6 +210,10 @@ def _last_begin(
     rule: rrule, start: datetime, step: timedelta | None
 ) -> Callable[[int], datetime | None]:
     """The last begin up to the end of a minute; with a step not all since the first are made."""
+    # For a day such as 30 February rrule searches until the year 9999: let it begin near there.
+    late = start.replace(year=_LATE_YEAR, tzinfo=None)
+    if next(iter(rule.replace(dtstart=late, interval=1, until=None)), None) is None:
+        return lambda _: None
 
     @lru_cache(maxsize=1)
     def last(minute: int) -> datetime | None:

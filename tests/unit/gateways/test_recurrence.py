@@ -160,3 +160,13 @@ def test_the_clock_of_this_machine_holds_in_summer_and_winter(month, monkeypatch
 def test_a_mistake_is_named(text, mistake):
     with pytest.raises(ValueError, match=mistake):
         parse(text)
+
+
+@pytest.mark.parametrize("frequency", ["DAILY", "WEEKLY", "MONTHLY", "YEARLY"])
+def test_a_day_that_never_comes_is_not_searched_for(frequency, monkeypatch):
+    """That takes the timekeeper seconds, each minute. A day that comes once in 28 years does."""
+    never, rare = (parse(f"UTC|20260101T000000||1H|{frequency}|||MO|{day}|||2") for day in (30, 29))
+    moment = datetime(2044, 2, 29, 0, 30, tzinfo=UTC)
+    assert rare(moment)
+    monkeypatch.delattr("dateutil.rrule.rrulebase.before")
+    assert not never(moment)
