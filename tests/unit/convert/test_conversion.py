@@ -611,3 +611,10 @@ def test_hiding_within_a_condition_gets_a_line_of_its_own(tmp_path):
     made = one(tmp_path, text.format("create_dialog()"))
     assert "request.create_dialog()" in made
     assert made.endswith("return\nrequest.hide()\nrequest.relay()")
+
+
+def test_a_variable_may_have_a_long_row_of_transformations(tmp_path):
+    row = "{s.trim}" * 30 + "{s.tolower}"
+    made = made_of(tmp_path, f"route {{ $rU = $(fU{row}); t_relay(); }}")
+    assert ".lower()" in made.files["routing.py"].partition("def on_request")[2]
+    assert not [each for each in made.told if each.entry.verdict == "to decide"]
