@@ -20,7 +20,7 @@ from proxy.cluster.messages import FrameKind
 from proxy.cluster.wire import BEAT, DATA
 from proxy.errors import SipherdError
 from proxy.limits import bounds
-from workers.clusterer.bus import MEND_MS, REFUSED_KEPT, AllowedPeers, Bus
+from workers.clusterer.bus import GOODBYE_MS, MEND_MS, REFUSED_KEPT, AllowedPeers, Bus
 from workers.clusterer.poller import Poller, has_message
 from workers.settings.value_types import Endpoint
 
@@ -117,6 +117,21 @@ def deliver(one: Bus, two: Bus, node: int, data: bytes, channel: int = DATA) -> 
     found: list[bytes] = []
     wait_for(lambda: found.extend(take(two)) or found, one, two)
     return found[0]
+
+
+def test_what_was_sent_last_has_a_moment_to_leave(plain: Nodes, monkeypatch) -> None:
+    one, _ = plain.pair()
+    close, moments = zmq.Socket.close, []
+
+    def closing(closed: zmq.Socket, linger: int | None = None) -> None:
+        if not closed.closed and closed.type == zmq.DEALER:
+            moments.append(linger)
+        close(closed, linger)
+
+    monkeypatch.setattr(zmq.Socket, "close", closing)
+    plain.opened.remove(one)
+    one.close()
+    assert moments == [GOODBYE_MS] * 2
 
 
 def test_frames_get_across(nodes: Nodes) -> None:

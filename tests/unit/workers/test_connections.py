@@ -22,6 +22,7 @@ from tests.unit.streams.loop_harness import harness
 from tests.unit.workers.test_live_settings import with_one
 from workers.control.client import NoAnswer, ask
 from workers.control.connections import Connections, Stream, TooLong, accept
+from workers.control.forks import Forks
 from workers.control.process import LINE_BYTES, ControlEndpoint
 from workers.logs import Log
 from workers.streams.delivery import Delivery
@@ -88,6 +89,20 @@ async def said(client: socket.socket, line: bytes) -> bytes:
         return await loop.sock_recv(client, 1_000)
     except (BrokenPipeError, ConnectionResetError):  # before all was read
         return b""
+
+
+def test_the_fork_of_a_long_command_keeps_nobody_s_connection_open(door, child):
+    forks = Forks(child)
+    forks.strangers.append(door.connections)
+
+    async def scenario() -> None:
+        assert await said(door.client(), b"hello\n") == b"hello\n"
+        held = [door.listener, *(each.connection for each in door.connections._open)]
+        paths = [Path(f"/proc/self/fd/{each.fileno()}") for each in held]
+        assert bytes(await forks.ask(lambda: bytes(map(Path.is_socket, paths)))) == b"\0\0"
+        assert all(map(Path.is_socket, paths))
+
+    door.open(scenario)
 
 
 def test_a_conversation_that_fails_is_ended_and_logged(door, lines):

@@ -641,8 +641,8 @@ def test_an_answer_is_good_for_a_second(child):
 
 def test_a_fault_is_an_answer_and_a_log_line(whole, lines):
     whole.tables.storage.write(b"no JSON")
-    endpoint = MetricsEndpoint(whole, ADDRESS, Forks(whole))
-    assert asyncio.run(endpoint.answer(b"/metrics")).status == 500
+    endpoint = MetricsEndpoint(whole, ADDRESS, Forks(whole), lambda: 10.0)
+    assert [asyncio.run(endpoint.answer(b"/metrics")).status for _ in range(2)] == [500, 500]
     assert any("metrics failed error=" in line for line in lines)
 
 

@@ -213,7 +213,7 @@ class Life(System):
         self.property.no_room = for_whom == "nobody"
 
     def let_talk(self, place: str, calls: str) -> None:
-        self.calls = {int(place): int(calls)}
+        self.calls = {**self.calls, int(place): int(calls)}
 
     def let_die(self, *title: str) -> None:
         slot = next(each for each in self.slots if each.title == " ".join(title))

@@ -198,6 +198,15 @@ def test_whom_another_node_removed_while_the_database_was_away_is_not_written_ag
     assert (contacts(mirror), [each.flags for each in stored(child)]) == ([], [REMOVED])
 
 
+def test_a_node_that_comes_back_forgets_who_has_no_row_and_keeps_its_tombstones(mirror, child):
+    there, gone = phone(b"sip:a@h1"), tombstone_of(phone(b"sip:a@h2"), NOW, 7)
+    there.version = gone.version = version_at(NOW - 9)
+    commit_bindings(child.tables.location, AOR, 0, [there, gone])
+    mirror.left = version_at(NOW)
+    assert write(mirror) == []
+    assert [each.flags for each in stored(child)] == [REMOVED]
+
+
 def test_a_flow_that_another_node_has_written_goes_whatever_its_contact_was(mirror, make_mirror):
     other, table = make_mirror(), mirror.table
     other.compare()

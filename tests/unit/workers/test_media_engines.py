@@ -63,6 +63,8 @@ def test_an_engine_is_switched_off_for_all_workers(child, tmp_path: Path):
     assert commands.call("rtpengine_enable", ["udp:192.0.2.7:2223", "1"]) == "OK"
     follower.look()
     assert chosen() == {"192.0.2.7:2223", "192.0.2.8:2223"}
+    follower.use(engine_sets(MediaSettings(rtpengine=("192.0.2.8",)), {}), "")
+    assert chosen() == {"192.0.2.8:2223"}, "a reload has taken the other away"
 
 
 def test_engines_of_the_table_join_those_of_the_file():

@@ -18,6 +18,7 @@ from workers.supervisor.resources import LogOutput, Resources
 from workers.supervisor.systemd import ServiceManager
 from workers.supervisor.upgrade_restore import adopt, state_of
 from workers.supervisor.upgrade_state import returned
+from workers.tables.folder import FolderInUse
 
 SPECS = [ChildSpec("streams", int), ChildSpec("udp worker", int, count=3, reads_sockets=True)]
 
@@ -40,6 +41,12 @@ def held(config: Config, tmp_path: Path) -> Iterator[Resources]:
     for fd in (*made.inbox_eventfds, *made.reader_eventfds, made.lock_fd):
         os.close(fd)
     made.streams.stop_listening()
+
+
+def test_a_second_start_hears_of_the_running_server_and_not_of_its_addresses(held, monkeypatch):
+    monkeypatch.setattr("workers.tables.folder.LOCK_WAIT_S", 0.0)
+    with pytest.raises(FolderInUse):
+        Resources.open(held.config, held.log_output, ServiceManager(), {})
 
 
 def test_a_worker_keeps_its_share_and_knows_when_its_predecessor_was_alive(held, monkeypatch):

@@ -86,6 +86,16 @@ def test_what_was_written_on_one_node_is_read_anew_on_the_other(child, tmp_path,
     assert [*fewer.thread._rows.known.tables] == ["domain"], "others are shared no more"
 
 
+def test_who_has_taken_rows_tells_what_it_has_at_once(child, tmp_path, monkeypatch):
+    monkeypatch.setattr(provisioning, "time", SimpleNamespace(monotonic=lambda: 100.0))
+    one, other = Side(child, tmp_path, 1), Side(child, tmp_path, 2)
+    add_user(one.url, "alice", "example.com", "example.com", "secret")
+    told, put = [], one.heard.put
+    one.heard = SimpleNamespace(empty=one.heard.empty, put=lambda m: (told.append(m[1]), put(m)))
+    talk(one, other)
+    assert encode_root(one.thread._mark, one.thread._rows.known.root) in told
+
+
 def test_a_removal_is_told_to_whoever_was_away_for_weeks(child, tmp_path):
     one, other = Side(child, tmp_path, 1), Side(child, tmp_path, 2)
     add_user(one.url, "alice", "example.com", "example.com", "secret")

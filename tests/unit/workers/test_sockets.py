@@ -267,6 +267,7 @@ def test_whether_others_reach_the_server():
     assert is_reachable([here])
     assert is_reachable([Endpoint("0.0.0.0", 5060), gone])
     assert not is_reachable([here, gone])
+    assert not is_reachable([Endpoint("::1", 5060), gone])
     assert not is_reachable([here, Endpoint("2001:db8::77", 5060)])
 
 

@@ -22,6 +22,7 @@ from proxy.registrar.tombstones import tombstone_of
 from proxy.script_tables.table import ScriptTable, Writer
 from proxy.shm import pipe_view
 from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.layout import OWN_WORDS
 from proxy.shm.pipes import ADMITTED, REFUSED
 from proxy.shm.script_records import ScriptRecords
 from proxy.shm.table_ids import LOCATION
@@ -96,6 +97,15 @@ def test_turns_sweep_once_a_second(child):
     assert child.tables.location.count == 1
     sweeper.tick(11.0, NOW)
     assert child.tables.location.count == 0
+
+
+def test_a_repair_is_counted_once(child):
+    sweeper = Sweeper(child)
+    child.tables.location.arena.add_u64(OWN_WORDS + 16, 2)
+    assert child.tables.location.repairs == 2
+    for second in (10.0, 11.0):
+        sweeper.tick(second, NOW)
+        assert child.tables.slots.total(counters.REPAIRS) == 2
 
 
 def a_gateway(child: Child, now_ms: int) -> None:
