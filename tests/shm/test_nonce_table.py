@@ -39,6 +39,13 @@ def test_the_same_request_again_is_accepted_for_a_while():
         assert table.use(7, NOW_MS, 2, 12, NOW + REPEAT_SECONDS + 1) == ACCEPTED
 
 
+def test_every_place_of_a_set_remembers():
+    table = fresh(1)
+    for twin, verdict in ((1, ACCEPTED), (2, REPLAYED)):
+        found = [table.use(number + 1, NOW_MS, 1, twin, NOW) for number in range(PLACES)]
+        assert found == [verdict] * PLACES
+
+
 def test_late_ones_are_accepted_within_the_window():
     table = fresh()
     assert table.use(7, NOW_MS, 100, 1, NOW) == ACCEPTED

@@ -373,3 +373,5 @@ def test_transports_have_opensips_names():
     row = dialog_row(record)
     assert row["caller_sock"] == "tcp:192.0.2.9:5060"
     assert read_row(row | {"vars": None}).caller.socket == record.caller.socket
+    found = read_row(row | {"vars": None, "callee_sock": "udp:192.0.2.10:5070"})
+    assert [leg.socket for leg in found.callees] == [b"192.0.2.10:5070"]

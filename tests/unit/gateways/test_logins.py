@@ -28,7 +28,7 @@ TRUNK = {
     "trunk": {
         "order": "listed",
         "members": {
-            "north": {"uri": "sip:192.0.2.50", "username": "us", "password": "secret"},
+            "north": {"uri": "sip:192.0.2.50", "username": "Us", "password": "secret"},
             "south": {"uri": "sip:192.0.2.51"},
         },
     }
@@ -130,7 +130,7 @@ def test_a_gateway_that_wants_a_login_gets_it_with_the_next_number(kit: PolicyKi
     (second,) = requests(kit.answer(first, 407, headers=challenge()))
     assert second.message.cseq == number + 1
     assert second.message.branch != first.message.branch
-    assert said(second)[b"username"] == b"us"
+    assert said(second)[b"username"] == b"Us"
     assert said(second)[b"uri"] == b"sip:+4930@192.0.2.50"
     (answer,) = responses(kit.answer(second, 200))
     assert answer.message.cseq == number
@@ -299,7 +299,7 @@ def test_a_phone_hangs_up_a_call_that_came_from_the_gateway(kit: PolicyKit) -> N
     (bye,) = by_callee(kit, invite, "BYE", 1)
     assert bye.to.host == b"192.0.2.50"
     (again,) = kit.answer(bye, 407, headers=challenge())
-    assert said(again)[b"username"] == b"us"
+    assert said(again)[b"username"] == b"Us"
     assert again.message.cseq == 2
     (over,) = kit.answer(again, 200)
     assert (over.message.status, over.message.cseq) == (200, 1)
@@ -324,7 +324,7 @@ def test_a_caller_gets_no_password_that_is_for_the_gateway_it_has_called(kit: Po
 
 
 @pytest.mark.parametrize(
-    ("elsewhere", "user"), [("192.0.2.70", None), ("192.0.2.51", None), ("192.0.2.50", b"us")]
+    ("elsewhere", "user"), [("192.0.2.70", None), ("192.0.2.51", None), ("192.0.2.50", b"Us")]
 )
 def test_a_login_is_for_its_gateway_wherever_the_policy_sends_a_request(
     tmp_path: Path, elsewhere: str, user: bytes | None
@@ -348,7 +348,7 @@ def test_a_gateway_is_known_by_its_call_whoever_else_is_at_its_address(kit: Poli
     sources.add(other, (address("192.0.2.50:5060"),))
     (bye,) = kit.follow_up(answer, "BYE")
     (again,) = kit.answer(bye, 407, headers=challenge())
-    assert said(again)[b"username"] == b"us"
+    assert said(again)[b"username"] == b"Us"
 
 
 def test_no_login_is_for_whom_a_policy_puts_on_the_way(tmp_path: Path) -> None:
@@ -393,7 +393,7 @@ def test_a_bye_of_our_own_is_sent_again_with_the_login(kit: PolicyKit) -> None:
     assert to_north.to.host == b"192.0.2.50"
     (again,) = kit.answer(to_north, 407, headers=challenge())
     assert (again.message.cseq, again.header("X")) == (to_north.message.cseq + 1, "1")
-    assert said(again)[b"username"] == b"us"
+    assert said(again)[b"username"] == b"Us"
     assert decode(*tracker.store.table.scan(0, 1000)[0][0]).flags & BYES_OPEN, (
         "until it is answered"
     )

@@ -178,7 +178,8 @@ def test_what_is_no_brief_record():
     good = brief(1, 2)
     empty = b"\2\0\0\0" + (16).to_bytes(4, "little") + bytes(8)
     fewer, longer = good[:1] + b"\1" + good[2:], good[:4] + bytes([good[4] + 1]) + good[5:]
-    wrong = (brief(1, 0), good[:64] + b"\xff" * 8 + good[72:], empty, b"\2", fewer, longer)
+    more = good[:1] + b"\3" + good[2:]
+    wrong = (brief(1, 0), good[:64] + b"\xff" * 8 + good[72:], empty, b"\2", fewer, more, longer)
     assert [FORM.sound(each) for each in (good, *wrong)] == [True] + [False] * len(wrong)
 
 

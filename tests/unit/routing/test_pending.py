@@ -163,6 +163,7 @@ def test_what_one_policy_awaits_is_for_no_other(tmp_path):
 def test_durations_are_few():
     assert {rounded(n / 100) for n in range(1, 1001)} == {n / 10 for n in range(1, 101)}
     assert (rounded(-1.0), rounded(10.4), rounded(1e9)) == (0.1, 10.0, bounds.PENDING_SECONDS)
+    assert rounded(20.9) == 21.0
 
 
 def test_errands_reach_their_handler(tmp_path):

@@ -203,6 +203,8 @@ def test_a_push_names_who_calls_as_the_phone_will_hear_it(tmp_path):
     assert caller_shown(relay) == {"caller": "sip:100@example.com", "name": "Sales"}
     relay.rename(FROM, b'"%b" <sip:%b@example.com>;tag=a' % ("ä".encode() * 300, b"1" * 300))
     assert caller_shown(relay) == {"caller": "sip:" + "1" * 252, "name": "ä" * 256}
+    relay.changes.add(b"Privacy", b"id")
+    assert caller_shown(relay) == {"caller": "", "name": ""}
 
 
 @pytest.mark.parametrize(("after", "within"), [(0.5, 0.2), (5.5, 0.2), (8.5, 1.0)])

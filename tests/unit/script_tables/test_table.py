@@ -67,6 +67,7 @@ def test_how_long(bench):
     bench.now_ms += 1
     found = [table.get(key) for key in ("ever", "brief", "given", "usual")]
     assert found == [1, None, None, 1]
+    assert not table.remove("brief"), "it has run out, though nobody has swept yet"
     bench.now_ms += 59_499
     assert table.increment("usual") == 2
     assert bench.sweep() == 2

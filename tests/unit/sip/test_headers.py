@@ -63,6 +63,12 @@ def test_name_addr(value, display, uri, params, tag):
     assert (found.display, found.uri, found.params, found.tag) == (display, uri, params, tag)
 
 
+@pytest.mark.parametrize("value", [b"sip:a@x, sip:b@y", b"<sip:a@x>, <sip:b@y>"])
+def test_two_addresses_are_not_one(value):
+    with pytest.raises(BadMessage):
+        parse_name_addr(value)
+
+
 def test_contacts():
     found = parse_contacts(
         [

@@ -158,6 +158,11 @@ def test_a_line_before_the_first_via_may_be_edited():
     assert (sent.named(b"X-A"), sent.values(h.VIA)[1]) == ([b"new"], b"SIP/2.0/UDP h")
 
 
+def test_a_line_that_is_removed_goes_with_the_white_space_at_its_end():
+    message = parse(RESPONSE.replace(b"Via:", b"X-A: old \t \r\nVia:", 1))
+    assert forwarded_response(message, ((0, None),)) == forwarded_response(parse(RESPONSE))
+
+
 def test_edits_that_collide_or_miss_are_mistakes():
     request = parse(INVITE)
     with pytest.raises(ValueError, match="two edits"):

@@ -81,6 +81,8 @@ def test_what_we_send(size):
     [
         (b"\x82\x05hello", PROTOCOL_ERROR),  # unmasked
         (b"\xc2\x80\0\0\0\0", PROTOCOL_ERROR),  # an extension nobody agreed upon
+        (b"\xa2\x80\0\0\0\0", PROTOCOL_ERROR),
+        (b"\x92\x80\0\0\0\0", PROTOCOL_ERROR),
         (b"\x80\x80\0\0\0\0", PROTOCOL_ERROR),  # a continuation of nothing
         (b"\x02\x80\0\0\0\0\x82\x80\0\0\0\0", PROTOCOL_ERROR),  # a message within a message
         (b"\x09\x80\0\0\0\0", PROTOCOL_ERROR),  # a ping in pieces

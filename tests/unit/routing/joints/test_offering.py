@@ -124,8 +124,9 @@ def test_an_answer_that_came_while_it_rang_counts(tmp_path, by):
 
 
 def test_who_is_on_hold_is_offered_as_if_he_were_not(tmp_path):
-    office = Moving(tmp_path, described(4000, more="a=recvonly"))
-    assert office.third.last("INVITE").body.decode() == CARRIER
+    video = "m=video 4002 RTP/AVP 34\r\n"
+    office = Moving(tmp_path, described(4000, more="a=recvonly") + video + "a=inactive\r\n")
+    assert office.third.last("INVITE").body.decode() == CARRIER + video
 
 
 @pytest.mark.parametrize(

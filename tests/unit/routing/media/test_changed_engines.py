@@ -44,7 +44,24 @@ def test_a_change_goes_to_another_engine_when_that_of_the_call_is_silent(pair):
     call.reply(call.bob, 200, "BYE")
     call.sweep()
     assert second.said() == ["delete alice2"]
+    assert second.commands[-1][b"from-tag"] == b"alice2"
     assert not second.calls
+
+
+def test_an_engine_that_was_left_is_told_so_though_the_call_is_gone_by_then(pair):
+    call, first, _ = pair
+    worker = call.stage.world.worker
+    dialog = worker.dialogs.open(call.bob.last("INVITE").call_id + b"\0alice2")
+    call.ended()
+    call.sweep(60)
+    assert worker.media.open(dialog) is None
+    first.calls, first.silent = {b"left"}, True
+    worker.media.leave(dialog, first.name, b"left")
+    call.stage.wait(4)
+    first.silent = False
+    for _ in range(2):
+        worker.media.engines.tick()
+    assert not first.calls
 
 
 def test_a_change_that_is_refused_leaves_the_call_with_its_engine(pair):
