@@ -139,6 +139,7 @@ def test_the_clock_of_this_machine_holds_in_summer_and_winter(month, monkeypatch
     ("text", "mistake"),
     [
         ("Europe/Nowhere|20260101T000000", "no time zone"),
+        ("/Europe/Berlin|20260101T000000", "no time zone"),
         ("tomorrow", "no time zone"),
         ("20260101T000000|x", "is no time"),
         ("20260101T000000||x", "is no duration"),
