@@ -20,7 +20,7 @@ from proxy.errors import SipherdError, TableFull
 from proxy.limits import counters
 from workers.child import Child
 from workers.control.commands import Commands
-from workers.control.commands.command import CommandError
+from workers.control.commands.command import SERVER_ERROR, CommandError
 from workers.control.connections import Connections, Stream, TooLong
 from workers.control.forks import Answer, Forks
 from workers.tables.folder import CONTROL_SOCKET
@@ -41,7 +41,6 @@ LAST_ANSWERS_S: Final = 2.0  # for those who had asked when this process was to 
 PARSE_ERROR: Final = -32_700
 INVALID_REQUEST: Final = -32_600
 INTERNAL_ERROR: Final = -32_603
-SERVER_ERROR: Final = 500
 
 
 def run(child: Child) -> int:

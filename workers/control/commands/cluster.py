@@ -12,6 +12,7 @@ from workers.child import Child
 from workers.control.commands.command import (
     INVALID_PARAMS,
     NOT_FOUND,
+    SERVER_ERROR,
     CommandError,
     CommandGroup,
     at_once,
@@ -19,7 +20,6 @@ from workers.control.commands.command import (
 )
 from workers.internal_messages import InternalMessage
 
-SERVER_ERROR: Final = 500
 PATIENCE_S: Final = 8.0
 STALE_S: Final = 10.0  # it is slow until then, on a busy machine; later it hangs, and is replaced
 NO_CLUSTER: Final = "This node is in no cluster: give [cluster] a bind and peers"

@@ -20,6 +20,7 @@ from workers.child import Child
 INVALID_PARAMS: Final = -32_602
 METHOD_NOT_FOUND: Final = -32_601
 NOT_FOUND: Final = 404
+SERVER_ERROR: Final = 500
 NOT_YET: Final = 503
 LOOK_MS: Final = 5
 SCAN_BATCH: Final = 200

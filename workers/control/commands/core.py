@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from typing import Any, Final
+from typing import Any
 
 from proxy.constants import TRANSPORTS
 from proxy.shm.worker_table import WorkerPhase
@@ -13,6 +13,7 @@ from workers.control.commands.command import (
     INVALID_PARAMS,
     NOT_FOUND,
     NOT_YET,
+    SERVER_ERROR,
     CommandError,
     CommandGroup,
     at_once,
@@ -22,8 +23,6 @@ from workers.control.health import not_loaded, pages_of
 from workers.control.statistics import Statistics
 from workers.log_levels import FIRST_WORKER_ROW, LEVELS
 from workers.version import VERSION
-
-SERVER_ERROR: Final = 500
 
 
 class Core(CommandGroup):

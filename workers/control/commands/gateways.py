@@ -43,6 +43,7 @@ from workers.clocks import wall_ms
 from workers.control.commands.command import (
     INVALID_PARAMS,
     NOT_FOUND,
+    SERVER_ERROR,
     CommandError,
     CommandGroup,
     command,
@@ -60,7 +61,6 @@ from workers.gateways import (
 )
 from workers.storage_client import storage_mailbox
 
-FAILED: Final = 500
 RELOAD_S: Final = 30.0
 MOST_CAPACITY: Final = 0xFFFF_FFFE  # the table keeps one more, in 32 bits
 WANTED_STATES: Final = {  # of ds_set_state
@@ -92,11 +92,11 @@ class StoredCommands(CommandGroup):
         before, loads = self._table.generation, self._table.loads
         question = encode_question(StorageQuery(Kind.GATEWAYS, 0, 0, []))
         if not storage_mailbox(self._child).put(question):
-            raise CommandError(FAILED, "The storage process has too much to do")
+            raise CommandError(SERVER_ERROR, "The storage process has too much to do")
         if self._await(lambda: self._table.loads != loads or None, RELOAD_S) is None:
-            raise CommandError(FAILED, "The storage process does not answer")
+            raise CommandError(SERVER_ERROR, "The storage process does not answer")
         if self._table.generation == before:
-            raise CommandError(FAILED, "Failed to reload")
+            raise CommandError(SERVER_ERROR, "Failed to reload")
 
 
 class GatewayCommands(StoredCommands):
@@ -130,7 +130,7 @@ class GatewayCommands(StoredCommands):
         """Switch a gateway of a set on (a, p) or off (i); `address` is its URI or name."""
         enabled = WANTED_STATES.get(state.strip().lower())
         if enabled is None:
-            raise CommandError(FAILED, "Bad state value", STATES_TOLD)
+            raise CommandError(SERVER_ERROR, "Bad state value", STATES_TOLD)
         wanted = group.rpartition(":")[2]
         for title, each in self._groups().items():
             if wanted in {title, title.rpartition(":")[2]}:
@@ -310,7 +310,7 @@ class GatewayCommands(StoredCommands):
         """Register at a carrier now, whatever time is left."""
         row = self._row(self._registrant(aor, contact, registrar))
         if self._table.is_disabled(row):
-            raise CommandError(FAILED, "The registrant is disabled")
+            raise CommandError(SERVER_ERROR, "The registrant is disabled")
         self._table.put_time(row, REGISTERED_UNTIL, 0)
         self._table.put_time(row, REGISTERED_AT, 0)
         return "OK"
@@ -473,7 +473,7 @@ class GatewayCommands(StoredCommands):
 
     def _reload(self, inherits: bool = True) -> str:
         if not any(each.table for each in self._child.config.gateways.values()):
-            raise CommandError(FAILED, "No [gateways] have a table: reload the configuration")
+            raise CommandError(SERVER_ERROR, "No [gateways] have a table: reload the configuration")
         self._read_tables()
         if not inherits:
             self._begin_anew()

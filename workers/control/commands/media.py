@@ -8,8 +8,8 @@ from proxy.gateways import health
 from proxy.gateways.gateway import GatewayEntry
 from proxy.shm.gateway_table import DISABLED, DOWN
 from workers.clocks import wall_ms
-from workers.control.commands.command import NOT_FOUND, CommandError, command, typed
-from workers.control.commands.gateways import FAILED, StoredCommands
+from workers.control.commands.command import NOT_FOUND, SERVER_ERROR, CommandError, command, typed
+from workers.control.commands.gateways import StoredCommands
 from workers.media_engines import (
     EngineSets,
     engine_sets,
@@ -58,7 +58,7 @@ class MediaCommands(StoredCommands):
     def rtpengine_reload(self, type: str = "") -> str:
         """Read the table of media engines anew; calls and states stay, as with OpenSIPS' `soft`."""
         if not self._child.config.media.table:
-            raise CommandError(FAILED, "[media] has no table: reload the configuration")
+            raise CommandError(SERVER_ERROR, "[media] has no table: reload the configuration")
         self._read_tables()
         return "OK"
 

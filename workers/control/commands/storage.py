@@ -9,6 +9,7 @@ import orjson
 from proxy.storage.kinds import Kind, StorageQuery, encode_question
 from workers.control.commands.command import (
     INVALID_PARAMS,
+    SERVER_ERROR,
     CommandError,
     CommandGroup,
     at_once,
@@ -16,7 +17,6 @@ from workers.control.commands.command import (
 )
 from workers.storage_client import storage_mailbox
 
-SERVER_ERROR: Final = 500
 PATIENCE_S: Final = 8.0
 
 
