@@ -7,7 +7,6 @@ and a database that was away gets what it lacks.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Mapping
 from itertools import groupby
 from pathlib import Path
@@ -19,6 +18,7 @@ from sqlalchemy import Column, Connection, MetaData, Table, delete, insert, sele
 from proxy.constants import reason_phrase
 from proxy.storage import schema
 from workers.child import Child
+from workers.rotated_files import latest_files
 from workers.storage.database import BadStatement, Database
 from workers.storage.database_clock import DatabaseClock
 from workers.storage.reachable import Unavailable
@@ -27,7 +27,6 @@ LINES: Final = 500  # of one transaction
 BLOCK_BYTES: Final = 1 << 20
 LOOK_S: Final = 1.0
 REFUSED_S: Final = 30.0  # before a database that does not like our rows is tried again
-RENAMED: Final = 3  # files that are looked into beside the one that is written
 _notes: Final = schema.accounted.c
 
 Detail = Mapping[str, Any]
@@ -61,14 +60,8 @@ def _files(path: Path) -> list[tuple[str, Path]]:
 
     A copy stands right behind what it was made of: elsewhere it would lead back, again and again.
     """
-    beside = [
-        each
-        for each in path.parent.glob(f"{path.name}?*")
-        if each.is_file() and os.access(each, os.R_OK, effective_ids=True)  # else not ours
-    ]
-    beside.sort(key=lambda each: each.stat().st_mtime_ns)
     found: dict[str, list[Path]] = {}
-    for file in (*beside[-RENAMED:], path):
+    for file in latest_files(path):
         if file.is_file():
             with file.open("rb") as opened:
                 first = _detail(opened.readline())

@@ -35,6 +35,7 @@ from workers.child import Child, Commit
 from workers.dialogs import dialog_rules_of, tracker_of
 from workers.internal_messages import InternalMessage, send_to_owner
 from workers.plain_json import plain_json
+from workers.rotated_files import latest_files
 from workers.timekeeper.history import HistoryKeeper
 from workers.timekeeper.rest import Rest
 from workers.timekeeper.webhook import AnsweredCalls
@@ -43,7 +44,6 @@ AGAIN_S: Final = 5  # before a file that could not be written is tried again
 
 
 TAIL_BYTES: Final = 1 << 20  # more than may be written before a dialog is removed
-RENAMED: Final = 3  # files that are looked into beside the one that is written
 REMEMBERED: Final = 20_000  # dids
 BLOCK_BYTES: Final = 65_536
 MODE: Final = 0o640
@@ -122,13 +122,7 @@ class CdrFile:
 
     def _read_tails(self) -> None:
         """Learn what the process before us wrote last, here or in files renamed since."""
-        beside = [
-            (path.stat().st_mtime_ns, path)
-            for path in self.path.parent.glob(f"{self.path.name}?*")
-            if path.is_file() and os.access(path, os.R_OK, effective_ids=True)  # else not ours
-        ]
-        recent = [path for _, path in sorted(beside)[-RENAMED:]]
-        for path in (*recent, self.path):
+        for path in latest_files(self.path):
             self._remember(dids_at_end(path))
 
     def _remember(self, dids: Iterable[str]) -> None:
