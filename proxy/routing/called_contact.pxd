@@ -5,7 +5,7 @@ from proxy.dialog.nat cimport is_inside
 from proxy.dialog.record cimport find_leg, key_of, leg_string, string
 from proxy.dialog.validation cimport remote_target, same_place
 from proxy.registrar.lookup cimport Target, lookup, target_for
-from proxy.routing.next_hop.flows cimport follow_phone, is_reachable, reached_now
+from proxy.routing.next_hop.flows cimport find_again, is_reachable, reached_now
 from proxy.routing.relay cimport Relay
 from proxy.routing.worker_context cimport WorkerContext
 from proxy.sip.message cimport Message
@@ -15,6 +15,7 @@ cdef int CONTACT, FROM_URI, LEG_CONTACT, LEG_REACHED, REACHED, REPLACES, SIP_POR
 
 @cython.locals(target=Target, dialog=Dialog)
 cpdef Target target_within(Relay relay)
+cdef follow_phone(Relay relay, Target target)
 cdef Target phone_behind(Relay relay, Target target)
 @cython.locals(uri=Uri, caller=Uri, known=Uri, key=bytes, phone=Target)
 cpdef Target target_called(WorkerContext worker, Message request, bytes request_uri)

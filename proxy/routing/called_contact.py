@@ -17,7 +17,7 @@ from proxy.errors import Refused
 from proxy.registrar.lookup import Target, lookup, target_for
 from proxy.registrar.methods import ALL_METHODS
 from proxy.routing.hiding.between import call_replaced
-from proxy.routing.next_hop.flows import follow_phone, is_reachable, reached_now
+from proxy.routing.next_hop.flows import find_again, is_reachable, reached_now
 from proxy.routing.path import reach_behind
 from proxy.routing.relay import Relay
 from proxy.routing.worker_context import WorkerContext
@@ -56,15 +56,20 @@ def target_within(relay: Relay) -> Target:
             target.received = string(dialog.payload, REACHED)
     if not target.received and relay.tokens:
         target.received = relay.other_side(target.uri)
-    if target.received and not is_reachable(relay.worker, target):
-        target.received = reached_now(relay.worker, user_asked(relay), target.uri, target.received)
+    follow_phone(relay, target)
     return target
 
 
+def follow_phone(relay: Relay, target: Target) -> None:
+    """Reach a phone whose connection has ended by the one it has now."""
+    if not is_reachable(relay.worker, target):
+        find_again(relay.worker, user_asked(relay), target)
+
+
 def user_asked(relay: Relay) -> bytes:
-    """Whom a request within a call is for: after a transfer its To names who has left."""
+    """Whom a request is for: within a call that was transferred its To names who has left."""
     dialog = relay.dialog
-    if dialog is None or not is_joint(dialog.payload):
+    if dialog is None or not relay.message.to_tag or not is_joint(dialog.payload):
         return relay.message.to_addr.uri
     return string(dialog.payload, TO_URI if dialog.from_caller else FROM_URI)
 
@@ -72,7 +77,7 @@ def user_asked(relay: Relay) -> bytes:
 def phone_behind(relay: Relay, target: Target) -> Target:
     """A phone that another registrar calls along our Path, by the connection that it has now."""
     target.methods = ALL_METHODS  # as one that has registered here: no large request tries TCP
-    follow_phone(relay.worker, relay.message, target)
+    follow_phone(relay, target)
     if not is_reachable(relay.worker, target):
         raise Refused("Flow Failed", FLOW_FAILED)
     return target

@@ -12,7 +12,6 @@ from proxy.sip.uri cimport parse_uri
 cpdef list reachable(WorkerContext worker, list targets)
 @cython.locals(flows=Flows, address=Address)
 cpdef bint is_reachable(WorkerContext worker, Target target) except -1
-cpdef follow_phone(WorkerContext worker, Message request, Target target)
 @cython.locals(user=bytes, phones=list, phone=Target)
 cpdef find_again(WorkerContext worker, bytes aor, Target target)
 @cython.locals(target=Target)

@@ -35,12 +35,6 @@ def is_reachable(worker: WorkerContext, target: Target) -> bool:
     return address is None or not address.flow or flows.is_open(address.flow)
 
 
-def follow_phone(worker: WorkerContext, request: Message, target: Target) -> None:
-    """Within a call, reach a phone whose connection has ended by the one it has now."""
-    if not is_reachable(worker, target):
-        find_again(worker, request.to_addr.uri, target)
-
-
 def find_again(worker: WorkerContext, aor: bytes, target: Target) -> None:
     """Reach a phone of this user by the connection that it has now.
 
