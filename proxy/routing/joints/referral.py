@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
@@ -12,13 +11,13 @@ from proxy.dialog.joint import CALLING, End, Plan
 from proxy.dialog.record import key_of
 from proxy.errors import BadMessage
 from proxy.registrar.domains import Domains
+from proxy.routing.header_changes import check_value
 from proxy.sip.header_ids import REFER_TO
 from proxy.sip.headers import parse_name_addr, renamed
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri, uri_with
 
 NUMBER: Final = 1  # the CSeq of the INVITE: its From tag is new
-CONTROL: Final = re.compile(rb"[\0-\x08\n-\x1f\x7f]")
 
 
 class Wish(NamedTuple):
@@ -74,14 +73,13 @@ def without_method(uri: bytes) -> bytes:
 def replaces_in(headers: bytes) -> bytes:
     """The Replaces among the headers of a URI (RFC 3261 §19.1.1); empty: there is none.
 
-    BadMessage if it would be no single line.
+    ValueError if it would be no single line.
     """
     for each in headers.split(b"&"):
         name, _, value = each.partition(b"=")
         if name.lower() == b"replaces":
             plain = unquote_to_bytes(value)
-            if CONTROL.search(plain):
-                raise BadMessage("a control character in Replaces")
+            check_value(plain)
             return plain
     return b""
 
