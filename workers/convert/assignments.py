@@ -28,7 +28,7 @@ from workers.convert.code import (
     literal,
     quoted,
 )
-from workers.convert.grammar import Assign, Binary, Call, Variable, parts_of, text_of
+from workers.convert.grammar import Assign, Binary, Call, Variable, has_call, text_of
 from workers.convert.layout import Fork, Line, Node, Nodes
 from workers.convert.scope import KAMAILIO, MISSED, Scope
 from workers.convert.unset import may_be_unset
@@ -58,8 +58,7 @@ def assign(scope: Scope, statement: Assign) -> None:
         return
     if named.base in OWN and not scope.is_read(name_in(scope, named)):
         scope.keep(name_in(scope, named))
-        calls = any(isinstance(each, Call) for each in parts_of(value))
-        if calls or _COUNTS.search(text_of(value)):  # done for its own sake
+        if has_call(value) or _COUNTS.search(text_of(value)):  # done for its own sake
             scope.effect(scope.value(value))
         return
     remark_on(scope, value)

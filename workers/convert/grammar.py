@@ -495,6 +495,11 @@ def parts_of(value: Expression) -> Iterator[Expression]:
         yield from parts_of(each)
 
 
+def has_call(value: Expression) -> bool:
+    """Whether a function or a route is called within it."""
+    return any(isinstance(each, Call) for each in parts_of(value))
+
+
 @dataclass(slots=True)
 class Setting:
     """A line outside the blocks: `name = value`, `modparam(...)`, `loadmodule ...`."""

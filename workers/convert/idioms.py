@@ -113,11 +113,6 @@ _ASKS: Final = re.compile(
 )
 
 
-def has_call(value: Expression) -> bool:
-    """Whether a function or a route is called within it."""
-    return any(isinstance(each, Call) for each in parts_of(value))
-
-
 def asks_outside(value: Expression) -> bool:
     """Whether a database or a web server has to be asked."""
     return any(isinstance(each, Call) and each.name in OUTSIDE for each in parts_of(value))

@@ -39,6 +39,7 @@ from workers.convert.grammar import (
     Unary,
     Variable,
     While,
+    has_call,
     parts_of,
     text_of,
 )
@@ -48,7 +49,6 @@ from workers.convert.idioms import (
     asks_outside,
     asks_result,
     does_unknown,
-    has_call,
     is_never_asked,
     loses_nothing,
     refuses,
