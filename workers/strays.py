@@ -4,7 +4,8 @@ A worker leaves one with its clusterer, which sends it to that node, whose clust
 the inbox of the worker that has the call, as if it had come there: u16 node · u8 listener · u8
 bytes of the sender's sockaddr · the sockaddr · the datagram. Between nodes it has no number.
 
-Of a COPY all other nodes hear, and their workers get u16 node · the datagram.
+Of a COPY all other nodes hear. The worker that has the call gets u16 node · the datagram; that of
+an INVITE all workers get.
 """
 
 from __future__ import annotations

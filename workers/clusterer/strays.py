@@ -39,7 +39,12 @@ class StrayMessenger:
 
     def _hear_copy(self, link: Link, frame: Frame, _now: int, _wall: int) -> None:
         told = bytes((COPY,)) + link.peer.to_bytes(2, "little") + frame.body
-        self._put(call_id_hash(frame.body), INTERNAL_LISTENER, b"", told)
+        if frame.body.startswith(b"INVITE "):  # any worker may read its CANCEL, or its repetition
+            places = self._child.tables.places.at_work()
+        else:
+            places = [self._owner(frame.body)]
+        for place in places:
+            self._put(place, INTERNAL_LISTENER, b"", told)
 
     def send(self, message: bytes) -> None:
         """A worker's message for another node; without that one this node sees to it."""
@@ -59,11 +64,13 @@ class StrayMessenger:
 
     def _deliver(self, stray: Stray) -> None:
         if stray.listener < len(self._child.listeners):  # else the nodes have different addresses
-            self._put(call_id_hash(stray.data), *stray)
+            self._put(self._owner(stray.data), *stray)
 
-    def _put(self, call: int, listener: int, sockaddr: bytes, data: bytes) -> None:
-        """To the worker that has the call. A full inbox loses it as a full socket does."""
-        place = owner_of(self._child, call)
+    def _owner(self, data: bytes) -> int:
+        return owner_of(self._child, call_id_hash(data))
+
+    def _put(self, place: int, listener: int, sockaddr: bytes, data: bytes) -> None:
+        """To the worker in a place. A full inbox loses it as a full socket does."""
         outcome = inbox_of(self._child, place).push(listener, sockaddr, 0, data)
         if outcome == FULL:
             self._counters.add(INBOX_FULL)

@@ -55,7 +55,7 @@ class Revision:
         worker.toolbox.figures = Figures(child.tables.figures, config.metrics.counters)
         worker.toolbox.tables = tables_of(config, child.tables.scripts, worker)
         loop.use_guard(self.guard)
-        siblings = siblings_of(child, worker)
+        siblings = siblings_of(child, worker, loop.sockets[0].siblings)
         for sock in loop.sockets:
             sock.siblings = siblings
         if worker.dialogs is not None:

@@ -64,9 +64,12 @@ class Siblings:
         self.own = child.config.node.id
         self.early = 0  # how many requests wait
         self.elsewhere: dict[bytes, int] = {}  # the node where a policy has an INVITE
+        self.vias: list[bytes] = []  # ours, up to the number in them
+
+    def learn_vias(self) -> None:
+        """The worker has an identity, or another one."""
         own_end = len(b"%d" % self.own + BEHIND)
-        # our Vias up to the number in them
-        self.vias = [via[5:-own_end] for via in worker.identity.vias]
+        self.vias = [via[5:-own_end] for via in self.worker.identity.vias]
 
     def takes(self, listener: int, sockaddr: bytes, data: bytes) -> bool:
         """Whether a datagram has gone to another node, or will once it is known to which."""
@@ -209,11 +212,14 @@ def asked_by(request: bytes) -> int:
     return 0 if found is None else int(found[1], 16)
 
 
-def siblings_of(child: Child, worker: WorkerContext) -> Siblings | None:
-    """None where this node has its addresses to itself."""
+def siblings_of(
+    child: Child, worker: WorkerContext, before: Siblings | None = None
+) -> Siblings | None:
+    """None where this node has its addresses to itself; those `before` a reload stay."""
     if not child.config.cluster.anycast:
         return None
-    siblings = Siblings(child, worker)
+    siblings = before or Siblings(child, worker)
+    siblings.learn_vias()
     worker.tell_nodes = siblings.tell
     worker.internal_messages[COPY] = siblings.hear
     return siblings

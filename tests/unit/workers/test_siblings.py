@@ -236,6 +236,15 @@ def test_an_invite_and_its_cancel_go_where_a_policy_waits(node):
     assert node.gets(alice.request("INVITE", "sip:bob@example.com")) == 0
 
 
+def test_a_reload_forgets_no_invite_and_knows_the_new_via(node):
+    alice, before = node.flow.phones["alice"], node.siblings
+    before.hear(b"\1\0" + alice.request("INVITE", "sip:bob@example.com"))
+    node.world.worker.identity = Identity((Address.parse(b"198.51.100.1", 5070),), (), node=2)
+    assert siblings_of(before.child, node.world.worker, before) is before, "neighbours have it"
+    assert node.gets(alice.cancel()) == 1
+    assert node.gets(b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 198.51.100.1:5070;node=3;branch=z9") == 3
+
+
 def test_of_many_invites_elsewhere_the_first_are_forgotten(node, monkeypatch):
     monkeypatch.setattr(siblings, "MOST_ELSEWHERE", 2)
     alice = node.flow.phones["alice"]

@@ -28,13 +28,13 @@ class Node:
     """What the messenger of a node has to do with; the call is its second worker's."""
 
     def __init__(self, number: int, peer: int) -> None:
-        self.inbox = Inbox.create(None, 4096)
+        self.first, self.inbox = Inbox.create(None, 4096), Inbox.create(None, 4096)
         self.slots = ProcessTable.create(None, 1, ids.COUNT)
         self.eventfd = os.eventfd(0, os.EFD_NONBLOCK)
-        places = SimpleNamespace(draining=list)
+        places = SimpleNamespace(draining=list, at_work=lambda: [0, 1])
         shards = SimpleNamespace(owner=lambda call: int(call == hash_call_id(b"x")))
         tables = SimpleNamespace(
-            slots=self.slots, places=places, shards=shards, inboxes=[None, self.inbox]
+            slots=self.slots, places=places, shards=shards, inboxes=[self.first, self.inbox]
         )
         child: Any = SimpleNamespace(
             tables=tables, slot=0, listeners=["one"], inbox_eventfds=[-1, self.eventfd]
@@ -93,6 +93,17 @@ def test_a_copy_comes_to_the_worker_of_another_node_alone(nodes):
     told = bytes((COPY,)) + b"\1\3" + OPTIONS
     assert two.inbox.pop(9) == [(INTERNAL_LISTENER, b"", 0, told)]
     assert one.inbox.empty
+    assert two.first.empty
+
+
+def test_all_workers_hear_of_an_invite_that_waits_for_any_may_read_its_cancel(nodes):
+    one, two = nodes
+    invite = b"INVITE sip:bob@example.com SIP/2.0\r\nCall-ID: x\r\n\r\n"
+    one.link.next_hop = 2
+    one.messenger.send(bytes((COPY,)) + invite)
+    two.hear(one)
+    told = bytes((COPY,)) + b"\1\3" + invite
+    assert two.first.pop(9) == two.inbox.pop(9) == [(INTERNAL_LISTENER, b"", 0, told)]
 
 
 def test_what_does_not_fit_is_dropped(nodes):
