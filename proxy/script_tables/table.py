@@ -22,6 +22,7 @@ ATTEMPTS: Final = 64  # others may change a record so often while it is being ch
 ROOM: Final = 16  # records that may have to go before a large one fits
 SWEPT_AT_ONCE: Final = 64
 ASKED_AFTER_MS: Final = 600_000  # of what was to stay for ever and does not: who needs to know
+LONGEST_S: Final = 10**16  # of a life: its end is kept in 64 bits of milliseconds
 CODEC: Final = ScriptCodec()
 _HASH_BYTES: Final = 16
 
@@ -111,7 +112,7 @@ class ScriptTable:
     def _end(self, seconds: float | None) -> int:
         """When something ends that is written now."""
         life = self._seconds if seconds is None else seconds
-        if life < 0:
+        if not 0 <= life <= LONGEST_S:
             raise ValueError(f"nothing lives for {seconds} seconds")
         return self._writer.now_ms() + max(int(1_000 * life), 1) if life else FOR_EVER
 

@@ -142,10 +142,15 @@ def typed(key: str, value: Any, wanted: Any) -> Any:
         return read(value)
     except ValueError:
         raise CommandError(INVALID_PARAMS, f"Invalid params: {key} must be {what}") from None
+    except OverflowError:
+        raise CommandError(INVALID_PARAMS, f"Invalid params: {key} is out of range") from None
 
 
 def _whole(value: Any) -> int:
-    return int(str(value), 0) if not isinstance(value, bool) else value
+    found: int = int(str(value), 0) if not isinstance(value, bool) else value
+    if not -(1 << 63) <= found < 1 << 64:  # what the JSON between processes holds
+        raise OverflowError
+    return found
 
 
 def _number(value: Any) -> float:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from proxy.script_tables.record import FOR_EVER, Value
-from proxy.script_tables.table import ScriptTable, Writer, read
+from proxy.script_tables.table import ScriptTable, Writer, checked, read
 from proxy.versions.hlc import HybridClock
 from workers.child import Child
 from workers.clocks import wall_ms
@@ -64,11 +64,15 @@ class ScriptTables(CommandGroup):
         self, table: str, key: str, value: str | int, seconds: float | None = None
     ) -> str:
         """Keep a text, or a number of JSON, under a key, for so long or as the table says."""
-        kept = value if isinstance(value, int) else _raw(value)
+        found = self._table(table)
         try:
-            self._table(table).set(_raw(key), kept, seconds)
+            kept = checked(value if isinstance(value, int) else _raw(value))
         except ValueError as error:
-            raise CommandError(INVALID_PARAMS, f"Invalid params: {error}") from None
+            raise CommandError(INVALID_PARAMS, f"Invalid params: value: {error}") from None
+        try:
+            found.set(_raw(key), kept, seconds)
+        except ValueError as error:
+            raise CommandError(INVALID_PARAMS, f"Invalid params: seconds: {error}") from None
         return "OK"
 
     @at_once
