@@ -180,13 +180,19 @@ class GatewayCommands(StoredCommands):
     def lb_resize(self, destination_id: str, res_name: str, new_capacity: int) -> str:
         """Change the capacity of a gateway, on this node and until lb_reload."""
         entry = self._balanced(destination_id)
-        if res_name not in {each["name"] for each in self._resources(entry)}:
+        capacities = {each["name"]: each["max"] for each in self._resources(entry)}
+        if res_name not in capacities:
             raise CommandError(NOT_FOUND, "Destination has no such resource")
         if new_capacity > MOST_CAPACITY:
             raise CommandError(INVALID_PARAMS, "Invalid params: new_capacity is too large")
-        for row in (self._row(entry), self._table.find(counted_as(entry.name, res_name).encode())):
-            if row >= 0:
-                self._table.put(row, RESIZED, max(0, new_capacity) + 1)
+        capacities[res_name] = max(0, new_capacity)
+        name = counted_as(entry.name, res_name).encode()
+        if name in entry.counted_apart:  # no worker may have given it a row yet
+            self._table.claim(name, int(time.time()))
+        if (row := self._table.find(name)) >= 0:
+            self._table.put(row, RESIZED, capacities[res_name] + 1)
+        # A call that names no resource needs each.
+        self._table.put(self._row(entry), RESIZED, min(capacities.values()) + 1)
         return "OK"
 
     @command
