@@ -55,6 +55,13 @@ _PERIODS: Final = {
     ),
 }
 _STEPS: Final = {DAILY: timedelta(days=1), WEEKLY: timedelta(days=7)}
+# Of the day, week, month or year that a moment is in. Day 1 was a Monday.
+_NUMBERS: Final[dict[Any, Callable[[datetime], int]]] = {
+    DAILY: datetime.toordinal,
+    WEEKLY: lambda moment: (moment.toordinal() - 1) // 7,
+    MONTHLY: lambda moment: 12 * moment.year + moment.month,
+    YEARLY: lambda moment: moment.year,
+}
 _WEEKS: Final = {"month": 5, "year": 53}  # how often it has a day of the week, at most
 _LATE_YEAR: Final = 9968  # a leap year, after which every kind of year still comes
 _FIRST: Final = datetime(1970, 1, 1)
@@ -185,8 +192,7 @@ def recurrence(text: str) -> Holds:
     is_whole = length >= timedelta(days=days) if length else given is None
     if is_whole or (given is None and period == DAILY):
         begin, length = start + begins, timedelta(days=7) if period == WEEKLY else None
-    step = _STEPS.get(_frequency(parts[3]))
-    last = _last_begin(_rule(begin, parts[3:]), begin, step and step * _interval(parts[5]))
+    last = _last_begin(_rule(begin, parts[3:]), begin, _frequency(parts[3]), _interval(parts[5]))
 
     def holds(now: datetime) -> bool:
         began = last(int(now.timestamp()) // 60)
@@ -207,22 +213,27 @@ def _period(parts: list[str]) -> Any:
 
 
 def _last_begin(
-    rule: rrule, start: datetime, step: timedelta | None
+    rule: rrule, start: datetime, frequency: Any, interval: int
 ) -> Callable[[int], datetime | None]:
-    """The last begin up to the end of a minute; with a step not all since the first are made."""
+    """The last begin up to the end of a minute; of days and weeks only the last two are made.
+
+    The interval is not left to rrule, which would search in vain for a day that it always skips.
+    """
     # For a day such as 30 February rrule searches until the year 9999: let it begin near there.
     late = start.replace(year=_LATE_YEAR, tzinfo=None)
-    if next(iter(rule.replace(dtstart=late, interval=1, until=None)), None) is None:
+    if next(iter(rule.replace(dtstart=late, until=None)), None) is None:
         return lambda _: None
+    step, number = _STEPS.get(frequency), _NUMBERS[frequency]
 
     @lru_cache(maxsize=1)
     def last(minute: int) -> datetime | None:
         moment = datetime.fromtimestamp(60 * minute + 59, UTC).astimezone(start.tzinfo)
         near = rule
-        if step is not None and moment > start + step:
+        if step is not None and moment - start > step:
             near = rule.replace(dtstart=start + ((moment - start) // step - 1) * step)
-        found: datetime | None = near.before(moment, inc=True)
-        return found
+        begins: list[datetime] = near.between(start, moment, inc=True)
+        due = (each for each in reversed(begins) if (number(each) - number(start)) % interval == 0)
+        return next(due, None)
 
     return last
 
@@ -234,14 +245,13 @@ def _frequency(name: str) -> Any:
 
 
 def _rule(start: datetime, parts: list[str]) -> rrule:
-    frequency, until, interval, byday, bymonthday, byyearday, byweekno, bymonth = parts[:8]
+    frequency, until, _, byday, bymonthday, byyearday, byweekno, bymonth = parts[:8]
     chosen = _frequency(frequency)
     within = "year" if chosen == YEARLY and not bymonth else "month"
     return rrule(
         chosen,
         dtstart=start,
         until=_moment(until, start.tzinfo),
-        interval=_interval(interval),
         byweekday=[_weekday(each, within) for each in byday.split(",")] if byday else None,
         bymonthday=_numbers(bymonthday),
         byyearday=_numbers(byyearday),
@@ -252,7 +262,7 @@ def _rule(start: datetime, parts: list[str]) -> rrule:
 
 
 def _interval(text: str) -> int:
-    """Below 1 there is none, as for OpenSIPS; rrule would never come to the next time."""
+    """Below 1 there is none, as for OpenSIPS."""
     return max(int(text or 1), 1)
 
 

@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
 import pytest
+from dateutil import rrule
 
 from workers.recurrence import parse
 
@@ -14,6 +15,7 @@ BERLIN = "Europe/Berlin|"
 OFFICE = "20260105T080000|20260105T180000||WEEKLY|||MO"
 LUNCH = "20260105T120000|20260105T140000||WEEKLY|||MO,FR"
 ONCE = "20260608T100000||PT6H"
+LEAP_MONDAY = datetime(2044, 2, 29, 0, 30, tzinfo=UTC)
 
 
 def changes(text: str) -> str:
@@ -37,6 +39,9 @@ def changes(text: str) -> str:
         ("20260105T080000|20260105T180000||WEEKLY|20260603T070000||MO,WE", "01.08 01.18"),  # until
         ("20260105T080000|20260105T180000||WEEKLY||2|MO", "08.08 08.18"),  # every other week
         ("20260101T080000||PT6H|daily||5", "05.08 05.14 10.08 10.14"),
+        ("20260104T080000||6H|WEEKLY||2|SU,MO", "01.08 01.14 07.08 07.14"),
+        ("20251105T080000||6H|MONTHLY||7", "05.08 05.14"),
+        ("99991231T080000||6H|DAILY", ""),
         ("20260105T080000||6H|WEEKLY||0", "01.08 01.14 08.08 08.14"),  # OpenSIPS has it for none
         ("20260101T080000||6H|WEEKLY||-1", "04.08 04.14 11.08 11.14"),
         ("20260601T000000|20260602T000000", "01.00 02.00"),  # once
@@ -163,11 +168,28 @@ def test_a_mistake_is_named(text, mistake):
         parse(text)
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        *(f"{each}|||MO|30|||2" for each in ("DAILY", "WEEKLY", "MONTHLY", "YEARLY")),
+        "DAILY||7|MO",  # it begins on a Thursday
+        "MONTHLY||12||29|||2",
+        "YEARLY||4||29|||2",
+        "DAILY||9999999",
+        "WEEKLY||9999999999|MO",
+    ],
+)
+def test_a_day_that_never_comes_is_not_searched_for(text, monkeypatch):
+    """That takes the timekeeper seconds, each minute."""
+    never, years = parse(f"UTC|20260101T000000||1H|{text}"), [2026]
+    turn = rrule._iterinfo.rebuild
+    monkeypatch.setattr(
+        rrule._iterinfo, "rebuild", lambda *given: (years.append(given[1]), turn(*given))
+    )
+    assert not never(LEAP_MONDAY)
+    assert max(years) < 2100
+
+
 @pytest.mark.parametrize("frequency", ["DAILY", "WEEKLY", "MONTHLY", "YEARLY"])
-def test_a_day_that_never_comes_is_not_searched_for(frequency, monkeypatch):
-    """That takes the timekeeper seconds, each minute. A day that comes once in 28 years does."""
-    never, rare = (parse(f"UTC|20260101T000000||1H|{frequency}|||MO|{day}|||2") for day in (30, 29))
-    moment = datetime(2044, 2, 29, 0, 30, tzinfo=UTC)
-    assert rare(moment)
-    monkeypatch.delattr("dateutil.rrule.rrulebase.before")
-    assert not never(moment)
+def test_a_day_that_comes_once_in_28_years(frequency):
+    assert parse(f"UTC|20260101T000000||1H|{frequency}|||MO|29|||2")(LEAP_MONDAY)
