@@ -6,6 +6,7 @@ Values come as JSON or, from `sipherd ctl`, as text, and are made what the annot
 from __future__ import annotations
 
 import inspect
+import json
 import math
 import select
 import time
@@ -168,6 +169,8 @@ def _truth(value: Any) -> bool:
 
 
 def _text(value: Any) -> str:
+    if isinstance(value, list | dict):  # `sipherd ctl` takes a text that spells one for it
+        return json.dumps(value, ensure_ascii=False)
     return "" if value is None else str(value)
 
 
