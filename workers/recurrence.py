@@ -168,24 +168,24 @@ def _one(tokens: list[str]) -> tuple[Holds, list[str]]:
 def recurrence(text: str) -> Holds:
     """Whether a moment is in one recurrence."""
     parts = [part.strip() for part in text.split("|")]
-    zone: tzinfo | None = None
+    zone: tzinfo = tzlocal()  # one for all: only within one are lengths those of the wall clock
     if parts[0] and not _START.fullmatch(parts[0]):
         zone = _zone(parts.pop(0))
     elif not parts[0]:
         parts.pop(0)
     parts += [""] * (11 - len(parts))
     given, end = _moment(parts[0], zone), _moment(parts[1], zone)
-    start = given or _FIRST.replace(tzinfo=zone or tzlocal())
+    start = given or _FIRST.replace(tzinfo=zone)
     length = _duration(parts[2]) if parts[2] else None
-    if length is None and end is not None:
-        length = end - start
     if not parts[3]:
         if given is None and parts[2]:
             raise ValueError("it has no dtstart")
         if any(parts[4:]):
             raise ValueError("it has no freq: DAILY, WEEKLY, MONTHLY or YEARLY")
-        until = None if length is None else start + length
+        until = end if length is None else start + length
         return lambda now: start <= now and (until is None or now < until)
+    if length is None and end is not None:
+        length = end - start
     period = _period(parts[3:])
     begins, ends, days = _PERIODS[period]
     begin = start
@@ -295,7 +295,7 @@ def _moment(text: str, zone: tzinfo | None) -> datetime | None:
     moment = datetime.strptime(text.upper().rstrip("Z"), shape)
     if text[-1:].upper() == "Z":
         return moment.replace(tzinfo=UTC)
-    return moment.replace(tzinfo=zone or tzlocal())
+    return moment.replace(tzinfo=zone)
 
 
 def _duration(text: str) -> timedelta:

@@ -45,6 +45,9 @@ def changes(text: str) -> str:
         ("20260105T080000||6H|WEEKLY||0", "01.08 01.14 08.08 08.14"),  # OpenSIPS has it for none
         ("20260101T080000||6H|WEEKLY||-1", "04.08 04.14 11.08 11.14"),
         ("20260601T000000|20260602T000000", "01.00 02.00"),  # once
+        ("20260105T000000|20260602T060000Z", "01.00 02.08"),  # from winter to summer
+        ("20260605T120000|99991231T235959Z", "05.12"),
+        ("20260601T000000|20260603T000000|6H", "01.00 01.06"),
         ("20260605T120000", "05.12"),
         ("20260605", "05.00"),
         ("|20260602T000000", "01.00 02.00"),
@@ -135,6 +138,9 @@ def test_the_clock_of_this_machine_holds_in_summer_and_winter(month, monkeypatch
         ]
         assert [now.hour for now in day if holds(now)] == list(range(8, 18))
         assert all(map(parse("||||MONTHLY||||5"), day))
+        once = parse(f"20251005T080000|2026{month:02}05T180000")
+        nights = parse("20250330T000000|20250330T060000||DAILY")  # that night was shorter
+        assert [sum(map(each, day)) for each in (once, nights)] == [18, 6]
     finally:
         monkeypatch.undo()
         time.tzset()
