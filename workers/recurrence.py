@@ -107,7 +107,10 @@ class Recurrences:
 def parse(text: str) -> Holds:
     """Whether a moment is in an expression of recurrences; ValueError says what is wrong."""
     tokens = [each.strip() for each in split(text)]
-    holds, rest = _either(tokens)
+    try:
+        holds, rest = _either(tokens)
+    except OverflowError:
+        raise ValueError("it lasts beyond the year 9999") from None
     if rest:
         raise ValueError(f"{rest[0]!r} is left over")
     return holds

@@ -163,6 +163,8 @@ def test_the_clock_of_this_machine_holds_in_summer_and_winter(month, monkeypatch
         ("(20260101T000000", "left open"),
         ("(20260101T000000(", "left open"),
         ("20260101T000000||PT", "is no duration"),
+        ("20260101T000000||P999999W", "beyond the year 9999"),
+        ("20260101T000000||P9999999999W|DAILY", "beyond the year 9999"),
         ("20260101T000000)", "left over"),
         ("20260101T000000&", "ends too early"),
         ("|||P1D", "no dtstart"),
