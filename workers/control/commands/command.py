@@ -113,12 +113,13 @@ def text(value: bytes) -> str:
     return value.decode("utf-8", "backslashreplace")
 
 
-def _parted(params: list[Any], names: list[str]) -> tuple[list[Any], dict[str, str]]:
+def _parted(params: list[Any], names: list[str]) -> tuple[list[Any], dict[str, Any]]:
     """Values in their order, and those behind them that say their names: alice count=5."""
     for at in range(min(len(params), len(names))):
         said = [str(word).partition("=")[::2] for word in params[at:]]
         if all(name in names[at:] and value for name, value in said):
-            return params[:at], dict(said)
+            lists = {name: [value for key, value in said if key == name] for name, _ in said}
+            return params[:at], {n: each if each[1:] else each[0] for n, each in lists.items()}
     return params, {}
 
 
