@@ -297,7 +297,7 @@ class Certificates:
         for pair in reversed(pairs):  # of one kind the last counts
             pair.load_into(context)
         if settings.client_ca is not None:
-            context.load_verify_locations(cadata=b"".join(certificates_in(settings.client_ca)))
+            context.load_verify_locations(cadata=_authorities_in(settings.client_ca))
             context.verify_mode = ssl.CERT_OPTIONAL  # the policy decides who needs one
         return context
 
@@ -339,9 +339,7 @@ class Certificates:
 
 def _client_context(settings: TlsSettings, pairs: list[Pair]) -> ssl.SSLContext:
     """For connections that we open."""
-    authorities = None
-    if settings.server_ca is not None:
-        authorities = b"".join(certificates_in(settings.server_ca))
+    authorities = None if settings.server_ca is None else _authorities_in(settings.server_ca)
     context = ssl.create_default_context(cadata=authorities)
     _set_versions(context, settings)
     if not settings.verify_servers:
@@ -352,6 +350,21 @@ def _client_context(settings: TlsSettings, pairs: list[Pair]) -> ssl.SSLContext:
     return context
 
 
+def _authorities_in(path: Path) -> bytes:
+    """The certificates of a file, once OpenSSL has read them; raises CertificateError."""
+    found = b"".join(certificates_in(path))
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=found)
+    except (ssl.SSLError, ValueError):
+        raise CertificateError(f"{path} is damaged within its CERTIFICATE: copy it anew.") from None
+    return found
+
+
 def _set_versions(context: ssl.SSLContext, settings: TlsSettings) -> None:
-    context.set_ciphers(settings.ciphers)
+    try:
+        context.set_ciphers(settings.ciphers)
+    except ssl.SSLError:
+        raise CertificateError(
+            f'ciphers "{settings.ciphers}" has none that OpenSSL knows.'
+        ) from None
     context.minimum_version = VERSIONS[settings.minimum_version]

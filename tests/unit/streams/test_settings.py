@@ -5,6 +5,7 @@ from __future__ import annotations
 import ssl
 import subprocess
 import time
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -152,6 +153,15 @@ def test_authorities_in_any_form(pki: Path, tmp_path: Path) -> None:
     assert made.server is not None
     for context in (made.server, made.client):
         assert context.get_ca_certs(True) == [der(pki / "root.crt")]
+    with pytest.raises(CertificateError, match='ciphers "GOOD" has none that OpenSSL knows'):
+        Certificates(settings.model_copy(update={"ciphers": "GOOD"}))
+    lines = (pki / "root.crt").read_text().splitlines()
+    for kept, other in product(
+        (lines[:2] + lines[3:], lines[:1] + lines[-1:]), ("server", "client")
+    ):
+        (tmp_path / "ca").write_text("\n".join(kept))
+        with pytest.raises(CertificateError, match="ca is damaged within its CERTIFICATE"):
+            Certificates(settings.model_copy(update={f"{other}_ca": None}))
     (tmp_path / "ca").write_bytes(b"nobody")
     with pytest.raises(CertificateError, match="is no certificate in PEM form"):
         Certificates(settings)
