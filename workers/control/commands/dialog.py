@@ -219,8 +219,8 @@ class Dialogs(TrackedCalls):
         """Give calls a variable; DID names them by did, db_id or Call-ID."""
         if not dlg_val_name or not DID:
             raise CommandError(INVALID_PARAMS, "Invalid params: a name and a DID are needed")
-        for each in DID:
-            if not self._live(each).set_variable(dlg_val_name.encode(), dlg_val_value.encode()):
+        for dialog in [self._live(each) for each in DID]:  # none, if one is unknown
+            if not dialog.set_variable(dlg_val_name.encode(), dlg_val_value.encode()):
                 raise CommandError(INVALID_PARAMS, "No room for the variable")
         return "OK"
 
@@ -231,6 +231,7 @@ class Dialogs(TrackedCalls):
         """Put a call into a profile, past any limit; clear_values takes it out of other values."""
         dialog = self._live(dlg_id)
         name, wanted = profile.encode(), value.encode()
+        self._asked(lambda: self._tracker().store.profiles.key(name, wanted))  # before it leaves
         if clear_values:
             for other, held in dialog.profiles():
                 if other == name and held != wanted:
