@@ -38,6 +38,7 @@ PATIENCE_S: Final = 10.0  # for every process to make itself ready
 LOOK_S: Final = 0.02
 MISTAKES_TOLD: Final = 10
 MISTAKE_CHARACTERS: Final = 400
+CHANGES_TOLD: Final = 50  # each set of gateways is one, and the page of the outcome has an end
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,6 +135,8 @@ class Reload:
             self.generations.switch()
         held.manager.ready(f"running, edition {held.board.holds}")
         changed = [f"{section}.{name}" for section, name in changes(old, revision.config)]
+        if untold := changed[CHANGES_TOLD:]:
+            changed[CHANGES_TOLD:] = [f"{len(untold)} more"]
         told = ",".join([*changed, *(["policy"] if changes_policy else [])]) or "nothing"
         held.log.notice("reloaded", edition=held.board.holds, changed=told)
         self._tell(changed=told)

@@ -187,6 +187,16 @@ def test_an_edition_is_taken_by_all_at_once():
     assert world.said == [("reloaded", {"edition": 2, "changed": "registrar.max_contacts,policy"})]
 
 
+def test_of_very_many_changes_the_first_are_named():
+    """All of them would not fit into the page on which it is told."""
+    world, names = World(), [f"customer-{number:03}".ljust(64, "x") for number in range(500)]
+    config = Config.model_validate({"gateways": {name: {} for name in names}})
+    world.tried(ConfigRevision(config, NEW_CODE))
+    world.answers()
+    told = ",".join([*(f"gateways.{name}" for name in names[:50]), "450 more", "policy"])
+    assert ReloadOutcome.read(world.tables.reloads) == (1, 1, 2, told, [])
+
+
 def test_one_that_cannot_take_it_keeps_all_from_it():
     world = World()
     world.children[1].willing = False
