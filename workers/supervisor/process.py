@@ -373,7 +373,7 @@ class Supervisor:
     def _spawn(self, slot: Slot) -> None:
         now = self._system.now()
         slot.respawn_at = now + FORK_RETRY_S  # holds if what follows fails
-        slot.up_at = slot.aborted_at = None
+        slot.up_at = slot.aborted_at = slot.ends_by = None
         try:
             if slot.generation:
                 self.resources.tables.places.begin(slot.index)

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.workers.simulated_system import World
+from tests.unit.workers.simulated_system import System, World
 from workers.child import ExitCode
 from workers.log_levels import FIRST_WORKER_ROW as FIRST_ROW
 from workers.supervisor import signals
@@ -22,6 +22,13 @@ def world() -> Iterator[World]:
     made = World()
     yield made
     made.close()
+
+
+@pytest.fixture
+def system() -> Iterator[System]:
+    made = System()
+    yield made
+    made.world.close()
 
 
 def test_its_own_signs_of_life_are_in_milliseconds(world):
@@ -79,6 +86,16 @@ def test_nobody_takes_the_room_that_is_made_in_a_server_that_stops(world):
     world.machine.script = [world.all_up, world.term, leave, world.all_end]
     assert world.supervisor.run() == 0
     assert world.machine.forks == 3
+
+
+def test_who_follows_one_that_had_to_make_room_is_left_alone_while_calls_end(system):
+    def ask() -> None:
+        system.supervisor.slots[0].ends_by = system.machine.clock + 1.0
+
+    system.calls = {0: 1}
+    assert system.run(ask, system.send(signal.SIGTERM)) == 0
+    assert [number for _, number in system.machine.sent] == [signal.SIGKILL]
+    assert system.property.closed == [True]
 
 
 def test_a_boot_failure_later_is_tried_again(world):
