@@ -114,11 +114,11 @@ def is_reachable(endpoints: Sequence[Endpoint]) -> bool:
 def is_here(host: str) -> bool:
     """Whether this machine has an address, or may act as if it had (`ip_nonlocal_bind`)."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.socket(family, socket.SOCK_DGRAM) as probe:
-        try:
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.bind((host, 0))
-        except OSError as error:
-            return error.errno != errno.EADDRNOTAVAIL
+    except OSError as error:
+        return error.errno not in {errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT}
     return True
 
 

@@ -271,6 +271,17 @@ def test_whether_others_reach_the_server():
     assert not is_reachable([here, Endpoint("2001:db8::77", 5060)])
 
 
+@pytest.mark.parametrize(("number", "found"), [(errno.EMFILE, True), (errno.EAFNOSUPPORT, False)])
+def test_who_gets_no_socket_to_ask_with_has_an_answer_all_the_same(number, found, monkeypatch):
+    """Without descriptors a server has to stop when told; a kernel may have no IPv6 at all."""
+
+    def refuse(*_: object) -> None:
+        raise OSError(number, "")
+
+    monkeypatch.setattr(socket, "socket", refuse)
+    assert is_reachable([Endpoint("::1", 5060)]) == found
+
+
 def test_ipv6_is_ipv6_only():
     try:
         port = free_port("::1")
