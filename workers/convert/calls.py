@@ -178,7 +178,10 @@ def reply(scope: Scope, call: Call) -> Code:
 def _say(scope: Scope, text: str) -> Code:
     more = f", headers={scope.read(HEADERS).text}" if True in scope.path.extended else ""
     scope.line(f"request.reply({text}{more})")
-    if not text.startswith("1"):
+    status = text.partition(",")[0]
+    if not status.isdigit():  # it may be provisional
+        scope.path.turn(lambda fact: [fact, fact._replace(acted=True)])
+    elif not status.startswith("1"):
         scope.path.change(acted=True)
     return TRUE
 

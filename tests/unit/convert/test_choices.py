@@ -1,0 +1,16 @@
+"""Where a converted script decides only while it runs: gateways, statuses, what a route returns."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.convert.test_conversion import ROUTE
+from tests.unit.convert.test_same_effect import call, kit_of
+
+
+def test_an_answer_whose_status_is_a_variable_may_be_followed_by_another(tmp_path):
+    kit = kit_of(tmp_path, ROUTE.format('send_reply($rU, "First");\nsend_reply(404, "Second");'))
+    assert [call(kit, f"sip:{n}@127.0.0.1")[-10:] for n in (183, 486)] == [
+        "404 Second",
+        " 486 First",
+    ]
