@@ -80,6 +80,17 @@ def test_blind(tmp_path: Path, policy: str) -> None:
     assert ("x" not in known(flow, "carol")) == ("carol" in POLICIES[policy])
 
 
+def test_who_moves_in_his_answer_gets_the_ack_with_the_number_that_he_knows(tmp_path: Path) -> None:
+    flow = Flow(tmp_path)
+    flow.run(["world policy=stands_and_transfers dialogs=100", *SET_UP[:3]])
+    flow.run([f"{SET_UP[3]} cseq=70", *SET_UP[4:]])
+    refer = 'dialog carrier REFER headers="Refer-To: <sip:carol@example.com>"'
+    expect(flow, (refer, "carol <- INVITE"), (MOVED[0][0], "bob <- INVITE"))
+    answer = MOVED[1][0].replace("carrier", "bob") + " contact=sip:new@192.0.2.2"
+    expect(flow, (answer, "bob <- ACK sip:new@"))
+    assert flow.phones["bob"].last("ACK").cseq == flow.phones["bob"].last("INVITE").cseq
+
+
 def test_after_a_consultation(tmp_path: Path, policy: str) -> None:
     """Bob, who was called in both calls, names the first one as he knows it."""
     flow = Flow(tmp_path)

@@ -16,7 +16,7 @@ from proxy.dialog import layout as at
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.due import Intervals, Ping, end_due, has_waited, next_due, pings_due, presume_ack
-from proxy.dialog.joint import is_own_leg, is_there, open_end, plan_in
+from proxy.dialog.joint import End, is_own_leg, is_there, open_end, plan_in
 from proxy.dialog.numbering import take_number
 from proxy.dialog.session_timers import note_refresh, timers_of
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
@@ -25,14 +25,15 @@ from proxy.dialog.within import HEADER_LINES, Content, Way, request_within, way_
 from proxy.errors import BadMessage
 from proxy.limits.counters import DIALOG_BYES, DIALOG_PINGS
 from proxy.routing.client.client_request import UNREACHABLE, ClientRequest
-from proxy.routing.hiding.between import as_meant, from_us
+from proxy.routing.hiding.between import as_meant, from_us, renumbered
+from proxy.routing.hiding.shown import rewritten
 from proxy.routing.logins import gateway_on, new_cnonce
 from proxy.routing.next_hop.flows import reached_now
 from proxy.routing.server_request import ServerRequest
 from proxy.routing.worker_context import WorkerContext
 from proxy.sip.address import Address
 from proxy.sip.digest_client import CHALLENGED, Login
-from proxy.sip.message import Message
+from proxy.sip.message import Message, parse
 from proxy.transaction.layer import Transaction
 from proxy.transaction.timers import Timed
 
@@ -196,7 +197,10 @@ class OwnRequests:
         report = partial(self._pinged, record.key, PING_ENDS[ping.method], since)
         if timer is not None and headers:
             report = partial(self._refreshed, record.key, ping.to_caller, report)
-        self.send(record, leg, ping.to_caller, method, number, report, content)
+        hear = None
+        if method != "OPTIONS" and (ping.to_caller or not is_own_leg(record, leg)):
+            hear = self.joints.hearer(End(record.key, b"", leg.tag, ping.to_caller))
+        self.send(record, leg, ping.to_caller, method, number, report, content, None, hear)
 
     def _refreshed(
         self, key: bytes, to_caller: bool, report: Callable[[int], None], status: int
@@ -277,7 +281,8 @@ class OwnRequests:
     ) -> None:
         """One request within a dialog, unless this very one is under way.
 
-        `hear` gets the final response before `report` gets its status.
+        `hear` gets the final response, with the record's tags and number, before `report` gets its
+        status.
         """
         if not to_caller and is_own_leg(record, leg):
 
@@ -290,7 +295,7 @@ class OwnRequests:
             else:
                 heard()
             return
-        name = b"%b %b %d %b %d" % (record.key, leg.tag, to_caller, method.encode(), number)
+        name = name_of(End(record.key, b"", leg.tag, to_caller), method, number)
         try:
             way = way_now(self.worker, record, leg, to_caller)
         except BadMessage:
@@ -308,7 +313,7 @@ class OwnRequests:
             return from_us(self.worker.signer, record, leg, to_caller, made)
 
         request = RequestWithin(self.worker, method, name, build, report)
-        request.hear = hear
+        request.hear, request.number = hear, number
         request.log_in = partial(
             self._log_in, record.key, leg.tag, to_caller, method, report, content, login, hear
         )
@@ -386,6 +391,7 @@ class RequestWithin(ClientRequest):
 
     log_in: Callable[[Message, Transaction], bool]
     hear: Hear | None
+    number: int  # its CSeq in the record; a side that has a call of its own with us sees another
 
     def response_received(self, client: Transaction, response: Message, now: float) -> None:
         """A response; another request takes the place of one that is to have a login."""
@@ -394,9 +400,19 @@ class RequestWithin(ClientRequest):
             self.finished = True
         is_final = response.status >= 200 and (response.status < 300 or not self.finished)
         hear = self.hear if is_final else None
-        if hear is not None and hear(as_meant(self.worker.signer, response)):
+        if hear is not None and hear(self._as_meant(response)):
             self.acknowledgement = b""
         super().response_received(client, response, now)
+
+    def _as_meant(self, response: Message) -> Message:
+        answer = as_meant(self.worker.signer, response)
+        shift = self.number - answer.cseq
+        return parse(rewritten(answer, renumbered(answer, shift))) if shift else answer
+
+
+def name_of(end: End, method: str, number: int) -> bytes:
+    """What the branch of a request of ours to one side is made of."""
+    return b"%b %b %d %b %d" % (end.key, end.tag, end.is_caller, method.encode(), number)
 
 
 def way_now(worker: WorkerContext, record: DialogRecord, leg: Leg, to_caller: bool) -> Way:

@@ -11,7 +11,7 @@ from typing import Final
 
 from proxy.dialog.decoded import Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.hidden import hidden_with, nameless
+from proxy.dialog.hidden import hidden_in, hidden_with, nameless
 from proxy.dialog.joint import (
     AGREEING,
     ASKING,
@@ -27,6 +27,7 @@ from proxy.dialog.joint import (
     Plan,
     is_joint,
     joint_in,
+    last_sent,
     names_shown,
     parked_in,
     plan_in,
@@ -36,13 +37,15 @@ from proxy.dialog.numbering import came_as
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import Tracker
 from proxy.dialog.validation import other_side
-from proxy.routing.client.own_requests import OwnRequests, plan_byes
+from proxy.routing.client.own_requests import Hear, OwnRequests, name_of, plan_byes
 from proxy.routing.dialogs.cseq import renumber
 from proxy.routing.hiding.between import as_meant
+from proxy.routing.hiding.call_ids import call_id_meant
 from proxy.routing.joints.consulting import Question
 from proxy.routing.joints.moved_calls import MovedCalls, find_tag
 from proxy.routing.joints.own_side import is_ours
 from proxy.routing.joints.parking import call_for, look_after
+from proxy.routing.joints.reinvite import Refresh, note_answer
 from proxy.routing.joints.streams import JoinedStreams, with_values
 from proxy.routing.joints.transfer import Transfer, hung_up_by
 from proxy.routing.relay import Relay
@@ -247,6 +250,10 @@ class Joints(MovedCalls):
 
     # -- unasked ----------------------------------------------------------------------------------
 
+    def hearer(self, end: End) -> Hear:
+        """Who hears what a side of any call answers to a ping by re-INVITE or UPDATE."""
+        return Refresh(self, end).hear
+
     def look(self, dialog: Dialog) -> None:
         """Something is due in such a call: go on with what a dead worker or a command has begun."""
         plan = plan_in(dialog.payload)
@@ -311,6 +318,9 @@ class Joints(MovedCalls):
         call that is not wanted any more, and the worker is dead that would have told him so.
         """
         answer = as_meant(self.worker.signer, response)
+        call_id = call_id_meant(self.worker.signer, answer.call_id)
+        if call_id != answer.call_id:
+            answer = with_values(answer, {CALL_ID: call_id})
         dialog = self.tracker.find(answer)
         joint = None if dialog is None else joint_in(dialog.payload)
         if dialog is not None and joint is not None and self.is_forsaken(answer, dialog, joint):
@@ -325,7 +335,9 @@ class Joints(MovedCalls):
 
         The worker that has sent it may have died before the ACK left.
         """
-        is_first = dialog.from_caller and answer.cseq == get_u32(dialog.payload, AT_INVITE_CSEQ)
+        hidden = hidden_in(dialog.payload, dialog.leg)
+        number = answer.cseq + (0 if hidden is None else hidden.shift(dialog.from_caller))
+        is_first = dialog.from_caller and number == get_u32(dialog.payload, AT_INVITE_CSEQ)
         if answer.cseq_method != "INVITE" or not 200 <= answer.status < 300 or is_first:
             return False
         calls = [each for each in (dialog, self.partner(dialog)) if each is not None]
@@ -333,7 +345,11 @@ class Joints(MovedCalls):
         if any(plan is not None and plan.step != JOINED for plan in plans):
             return False
         end = End(dialog.key, dialog.did, find_tag(dialog), not dialog.from_caller)
-        return self.acknowledge(end, answer.cseq, b"") is not None
+        leg = dialog.record().callee(end.tag) or Leg()
+        last = name_of(end, "INVITE", last_sent(leg, end.is_caller))
+        if answer.branch == self.worker.signer.own_branch(last):  # else late, or made up
+            note_answer(self, end, answer)
+        return self.acknowledge(end, number, b"") is not None
 
     def is_forsaken(self, answer: Message, dialog: Dialog, joint: Joint) -> bool:
         """Whether nobody has gone on with a call since it was taken, or is going to."""

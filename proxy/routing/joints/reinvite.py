@@ -1,4 +1,4 @@
-"""A re-INVITE that the server sends to one side of a call while a transfer is under way."""
+"""Re-INVITEs of the server to one side of a call, in a transfer or as a ping, and their answers."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ from proxy.sip.uri import parse_uri
 from proxy.transaction.timers import Timed
 
 if TYPE_CHECKING:
+    from proxy.routing.joints.moved_calls import MovedCalls
     from proxy.routing.joints.transfer import Transfer
 
 ROUNDS: Final = 5  # of one that crosses others
@@ -93,13 +94,10 @@ class Reinvite(Timed):
             self.cseq = response.cseq
             self.transfer.note(**{self.number: self.cseq})
         waits = not self.offer and self.said != b""
-        dialog = self.transfer.joints.open(self.end.key) if response.status < 300 else None
-        if dialog is not None and dialog.is_live:
-            own_answered(self.transfer.worker, dialog, self.end.is_caller, response)
-            moved = partial(retarget, end=self.end, contact=target_of(response))
-            if is_new and dialog.change(moved) and not waits:  # the ACK that is ready goes astray
-                joints = self.transfer.joints
-                self.acknowledgement = joints.acknowledgement(self.end, response.cseq, b"")
+        joints = self.transfer.joints
+        has_moved = is_new and note_answer(joints, self.end, response)
+        if has_moved and not waits:  # the ACK that is ready goes astray
+            self.acknowledgement = joints.acknowledgement(self.end, response.cseq, b"")
         if self.acknowledgement is not None:
             self.acknowledgement.send()
         return waits or self.acknowledgement is not None
@@ -131,6 +129,35 @@ class Reinvite(Timed):
             self.begin()
         else:
             self.then(b"", b"")
+
+
+class Refresh:
+    """Hears the answer to a re-INVITE or UPDATE that pings one side, or refreshes its session."""
+
+    def __init__(self, joints: MovedCalls, end: End) -> None:
+        self.joints = joints
+        self.end = end
+        self.is_answered = False
+        self.acknowledgement: Acknowledgement | None = None
+
+    def hear(self, response: Message) -> bool:
+        """An answer; whether its ACK goes elsewhere than the request did."""
+        has_moved = not self.is_answered and note_answer(self.joints, self.end, response)
+        self.is_answered |= response.status < 300
+        if has_moved and response.cseq_method == "INVITE":
+            self.acknowledgement = self.joints.acknowledgement(self.end, response.cseq, b"")
+        if self.acknowledgement is not None:
+            self.acknowledgement.send()
+        return self.acknowledgement is not None
+
+
+def note_answer(joints: MovedCalls, end: End, response: Message) -> bool:
+    """Keep what a side says of its session and its place in a 2xx; whether it has moved."""
+    dialog = joints.open(end.key) if response.status < 300 else None
+    if dialog is None or not dialog.is_live:
+        return False
+    own_answered(joints.worker, dialog, end.is_caller, response)
+    return dialog.change(partial(retarget, end=end, contact=target_of(response)))
 
 
 def retarget(record: DialogRecord, end: End, contact: bytes) -> bool:

@@ -13,6 +13,7 @@ from tests.unit.dialog.calling import response
 from tests.unit.routing.bench import request
 
 ASKS = "Supported: timer|Session-Expires: 600"
+SIDES = ("alice", "bob")
 
 
 def calling(folder: Path, world: str, answer: str, offer: str = "") -> Flow:
@@ -157,3 +158,70 @@ def test_who_moves_behind_a_nat_is_reached_there_although_the_worker_dies(tmp_pa
     flow.run(["reply bob 200", "ack alice", "dialog alice UPDATE contact=sip:alice@10.0.0.7:5070"])
     flow.run(["forget", "reply bob 200 UPDATE"])
     assert flow.run(["dialog bob INFO"])[-1].startswith("alice <- INFO sip:alice@10.0.0.7:5070 ")
+
+
+def refreshing(folder: Path, world: str, side: str, allow: str = "") -> Flow:
+    """One side has got a request of ours that refreshes its session, or only pings it."""
+    flow = Flow(folder)
+    flow.run([f"world policy={world} dialogs=99"])
+    flow.run(["registered alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
+    timer = f'headers="{allow}Session-Expires: 600;refresher=%s" body=v=0'
+    flow.run([f"invite alice bob cseq=70 {timer % 'uas'}", f"reply bob 200 {timer % 'uac'}"])
+    flow.run(["ack alice", "wait 300", "sweep"])
+    flow.run(
+        [f"reply {other} 200 {'UPDATE' if allow else 'INVITE'}" for other in {*SIDES} - {side}]
+    )
+    return flow
+
+
+@pytest.mark.parametrize("side", SIDES)
+@pytest.mark.parametrize(
+    ("world", "method", "before"),
+    [
+        ("watched", "INVITE", "wait 0"),
+        ("stands_between", "INVITE", "wait 0"),
+        ("stands_between", "INVITE", "forget"),
+        ("stands_between", "UPDATE", "wait 0"),
+    ],
+)
+def test_who_answers_a_refresh_of_ours_may_move(tmp_path, side, world, method, before):
+    """RFC 3261 §12.2.1.2: the ACK goes to his new Contact, and all that follows."""
+    flow = refreshing(tmp_path, world, side, "Allow: UPDATE|" * (method == "UPDATE"))
+    number = flow.phones[side].last(method).cseq
+    answer = f"reply {side} 200 {method} contact=sip:new@192.0.2.9"
+    sent = flow.run([before, "show CSeq", answer, f"again {side} 200"])
+    ack = f"192.0.2.9:5060 <- ACK sip:new@192.0.2.9 [vias 1, mf 70] | CSeq: {number} ACK"
+    assert sent == [ack, ack] * (method == "INVITE")
+    byes = {line.split()[0] for line in flow.run(["end alice-2", "sweep"])[1:]}
+    assert byes == {*SIDES, "192.0.2.9:5060"} - {side}
+
+
+@pytest.mark.parametrize(
+    ("before", "answer"),
+    [
+        ("wait 0", "488 contact=sip:new@192.0.2.9"),
+        ("wait 0", "200 contact=sip:bob@10.0.0.2"),
+        ("forget", '200 contact=sip:new@192.0.2.9 swap="z9hG4bK -> z9hG4bK0"'),
+    ],
+)
+def test_a_refusal_a_private_place_or_a_foreign_branch_moves_nobody(tmp_path, before, answer):
+    flow = refreshing(tmp_path, "watched", "bob")
+    sent = flow.run([before, f"reply bob {answer}", "end alice-2", "sweep"])
+    assert [line.split()[2:4] for line in sent if line.startswith("bob")] == [
+        [method, "sip:bob@192.0.2.2:5060"] for method in ("ACK", "BYE")
+    ]
+
+
+def test_an_answer_that_comes_again_undoes_no_later_move(tmp_path):
+    flow = refreshing(tmp_path, "stands_between", "bob")
+    flow.run(["reply bob 200 contact=sip:old@192.0.2.9"])
+    flow.run([f'dialog bob UPDATE contact=sip:new@192.0.2.2:5060 headers="{ASKS}"'])
+    flow.run(["again bob 200"])
+    assert flow.run(["dialog alice INFO"])[-1].startswith("bob <- INFO sip:new@")
+
+
+def test_who_answers_a_refresh_of_ours_may_shorten_his_session(tmp_path):
+    flow = refreshing(tmp_path, "stands_between", "bob")
+    flow.run(['reply bob 200 headers="Session-Expires: 100;refresher=uac"', "show Session-Expires"])
+    assert flow.run(["wait 49", "sweep"])[1:] == []
+    assert flow.run(["wait 1", "sweep"])[-1].endswith("Session-Expires: 100;refresher=uac")
