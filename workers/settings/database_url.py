@@ -38,7 +38,10 @@ FILES: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 def read_url(value: str, folder: Path) -> str:
     """The URL that `value` is, or that the variable `env:NAME` or the file `file:NAME` holds."""
     url = kept_elsewhere(value, folder).strip()
-    parts = urlsplit(url)
+    try:
+        parts = urlsplit(url)
+    except ValueError:  # whose text may have the password
+        raise ValueError("has a sign that no URL may have there: write %5B for a [") from None
     if parts.scheme == "sqlite":
         path = url.removeprefix("sqlite:///")
         if path in {url, "", ":memory:"}:

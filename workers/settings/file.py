@@ -106,15 +106,20 @@ def _sentence(error: ErrorDetails) -> str:
         words = _WORDS[kind].format(**context)
     else:
         words = error["msg"]
-    if isinstance(error["input"], (dict, Section)) or {"secret", "url", "urls", "password"} & set(
-        error["loc"]
-    ):
+    if _has_settings(error["input"]) or {"secret", "url", "urls", "password"} & set(error["loc"]):
         return f"{name} {words}"
     shown = _shown(error["input"])
     if kind not in _WORDS:
         return f"{name} {shown} {words}"
     hint = ": leave out the quotes" if _means_a_value(error["input"]) else ""
     return f"{name} {words}, not {shown}{hint}"
+
+
+def _has_settings(value: object) -> bool:
+    """Whether it is a table or holds one, in which a password may stand."""
+    if isinstance(value, list):
+        return any(map(_has_settings, value))
+    return isinstance(value, (dict, Section))
 
 
 def _unknown(name: str, loc: tuple[int | str, ...], found: object) -> str:

@@ -305,6 +305,9 @@ def test_a_secret_is_never_shown(tmp_path):
         "[node]\nsecret = '{}'",
         "[webhook]\nurl = 'ftp://a:{}@h'",
         "control.password = ['{}']",
+        "[[gateways.a.members]]\npassword = '{}'",
+        "[storage]\nurls = ['mysql://a:{}\uff20@h/db']",
+        "[storage]\nurls = ['redis://[{}]:b@h']",
     )
     for text in (*texts, "[control]\npassword = '{}'\nusername = 'a:b'"):
         assert "hunter2" not in " ".join(mistakes(tmp_path, text.format("hunter2")))
