@@ -51,7 +51,6 @@ from proxy.routing.questions.pending import Pending
 from proxy.routing.server_request import ServerRequest
 from proxy.routing.worker_context import WorkerContext
 from proxy.sip.address import Address, address_of
-from proxy.sip.description import description_of
 from proxy.sip.message import Message, parse
 from proxy.sip.uri import parse_uri, unescape_user
 
@@ -85,8 +84,7 @@ class Accepted:
     def begin(self, call: ServerRequest) -> None:
         """Let the INVITE come in: its answers are heard, and its call has a record."""
         transfer = self.transfer
-        transfer.call, transfer.branch = call, self.invite.branch
-        transfer.has_offered = description_of(self.invite) != b""
+        transfer.call, transfer.invite = call, self.invite
         transfer.joints.home.receive(call, self.receiver, transfer.hear)
         begin_record(call, self.plan, self.user, transfer.key)
         if self.plan.music == HOLD:

@@ -14,6 +14,7 @@ What is sent stands in the Plan first, and the next worker sends the same again.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from proxy.dialog.decoded import DialogRecord
@@ -72,28 +73,41 @@ class Interlude(Timed):
             if self.call is not None:
                 self.joints.home.acknowledge(self.call)
             self.do_without()
-        elif response.status >= 200 and self.acknowledgement is not None:
-            self.acknowledgement.send()
-        elif response.status >= 200 and not self.taker:
-            self.taker = response.to_tag
-            _, plan = self.transfer.opened()
-            said = description_of(response)
-            if plan is None or plan.step != CALLING or not said or plan.held:
-                self.connect(b"", b"")
-            elif self.transfer.demand is not None and plan.held_as:
-                go_on = self.held_up(self.connect)
-                own = self.transfer.demand.said
-                self.transfer.settle(said, lambda: go_on(own, b""))
-            else:
-                self.bring("brought_as", said, self.connect)
+        elif response.status >= 200:
+            self.answered(response)
 
-    def connect(self, said: bytes, answer: bytes) -> None:
+    def answered(self, response: Message) -> None:
+        """Somebody has taken the call: the first one plays, if that is still wanted."""
+        if response.to_tag == self.taker:
+            if self.acknowledgement is not None:
+                self.acknowledgement.send()
+            return
+        if self.taker:
+            self.turn_away(response)
+            return
+        self.taker = response.to_tag
+        _, plan = self.transfer.opened()
+        said, connect = description_of(response), partial(self.connect, response)
+        if plan is None or plan.step != CALLING or not said or plan.held:
+            connect(b"", b"")
+        elif self.transfer.demand is not None and plan.held_as:
+            go_on = self.held_up(connect)
+            own = self.transfer.demand.said
+            self.transfer.settle(said, lambda: go_on(own, b""))
+        else:
+            self.bring("brought_as", said, connect)
+
+    def turn_away(self, response: Message) -> Acknowledgement | None:
+        """Hang up on a media server."""
+        return self.transfer.turn_away(response, None if self.call is None else self.call.message)
+
+    def connect(self, response: Message, said: bytes, answer: bytes) -> None:
         """Let the media server have the answer of who waits; without one it is not needed."""
         dialog = self.joints.open(self.key)
         if dialog is None:
             return
         if not said:
-            self.acknowledgement = self.joints.drop(self.key, self.taker)
+            self.acknowledgement = self.turn_away(response)
             self.do_without()
             return
         number = [0]

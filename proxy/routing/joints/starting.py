@@ -71,7 +71,7 @@ class Start(Transfer):
         if self.taker:
             demand = None if self.follower is None else self.follower.demand
             if tag != self.taker:
-                self.turn_away(response)
+                self.turn_away(response, self.invite)
             elif demand is not None and demand.cseq == response.cseq:
                 demand.hear(response)
             elif self.acknowledgement is not None:

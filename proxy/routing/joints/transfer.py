@@ -93,11 +93,10 @@ class Transfer(Timed):
         self.own = joints.own
         self.key = key
         self.call: ServerRequest | None = None  # the INVITE to the new party
-        self.branch = b""
-        self.has_offered = False  # in that INVITE
+        self.invite: Message | None = None  # as it came in: its answers outlast the plan
         self.early: Message | None = None  # the last 183: some describe their media only there
         self.taker = b""  # the tag of who has answered
-        self.dropped: dict[bytes, Acknowledgement] = {}  # by the tags of who have answered in vain
+        self.dropped: dict[End, Acknowledgement] = {}  # of who have answered in vain
         self.demand: Demand | None = None  # for an offer of who is moved
         self.gives_way = False  # a re-INVITE of ours has crossed another, and will be repeated
         self.pauses = 0  # how often that was so
@@ -127,12 +126,12 @@ class Transfer(Timed):
             if response.to_tag == self.taker:
                 self.acknowledge()  # it has not got there
             else:
-                self.turn_away(response)
+                self.turn_away(response, self.invite)
             return
         if self.interlude is not None and self.interlude.holds_up(partial(self.answered, response)):
             return
         if plan.callee not in (b"", response.to_tag):
-            self.turn_away(response)
+            self.turn_away(response, self.invite)
             return
         if self.taker:  # repeated
             self.acknowledge()
@@ -148,22 +147,25 @@ class Transfer(Timed):
         else:
             self.give_up(b"488 Not Acceptable Here")
 
-    def turn_away(self, response: Message) -> None:
-        """Hang up on somebody who has answered too late."""
-        answer = b"" if self.has_offered else on_hold(description_of(response))
-        self.drop(key_of(response.call_id, response.from_tag), response.to_tag, answer)
+    def turn_away(self, response: Message, invite: Message | None) -> Acknowledgement | None:
+        """Hang up on somebody who has answered an INVITE of ours in vain."""
+        is_offer = invite is None or not description_of(invite)
+        answer = on_hold(description_of(response)) if is_offer else b""
+        return self.drop(key_of(response.call_id, response.from_tag), response.to_tag, answer)
 
     def drop_taker(self, plan: Plan, tag: bytes) -> None:
         """Hang up on the new party."""
-        self.drop(plan.new, tag, b"" if plan.offered else on_hold(plan.offer))
-        self.acknowledgement = self.dropped.get(tag)
+        answer = b"" if plan.offered else on_hold(plan.offer)
+        self.acknowledgement = self.drop(plan.new, tag, answer)
 
-    def drop(self, key: bytes, tag: bytes, answer: bytes) -> None:
+    def drop(self, key: bytes, tag: bytes, answer: bytes) -> Acknowledgement | None:
         """Send ACK and BYE; from then on that ACK alone."""
-        if tag in self.dropped:
-            self.dropped[tag].send()
+        end = End(key, b"", tag, False)
+        if end in self.dropped:
+            self.dropped[end].send()
         elif (ack := self.joints.drop(key, tag, answer)) is not None:
-            self.dropped[tag] = ack
+            self.dropped[end] = ack
+        return self.dropped.get(end)
 
     def invited_as(self, plan: Plan) -> int:
         """The last CSeq that the new party has seen."""
@@ -622,7 +624,8 @@ class Transfer(Timed):
         elif timer == LIMIT and self.hold(lambda: None):
             self.end_interlude()
         elif timer == FORGET:
-            self.joints.home.hearers.pop(self.branch, None)
+            if self.invite is not None:
+                self.joints.home.hearers.pop(self.invite.branch, None)
             self.acknowledgement = self.demand = None
             if self.interlude is not None:
                 self.interlude.forget()

@@ -146,6 +146,35 @@ def test_a_media_server_that_answers_too_late_holds_nothing_up(tmp_path):
     assert office.carrier.last("INVITE").body.decode() == THIRD
 
 
+@pytest.mark.parametrize("offer", [CARRIER, ""])
+@pytest.mark.parametrize("first", [MUSIC, ""])
+def test_of_two_media_servers_the_second_is_let_go(tmp_path, offer, first):
+    """Whether the first one plays or not. An offer has an answer (RFC 3261 §13.2.2.4)."""
+    office = Waiting(tmp_path)
+    media = office.media
+    office.answer(office.carrier, offer, 200 if offer else 488)
+    office.send(media, media.reply(180, "INVITE"))
+    answers = [
+        media.reply(200, "INVITE", headers=SDP, body=said, tag=tag)
+        for said, tag in ((first, "moh"), (MUSIC, "late"))
+    ]
+    for answer in (*answers, answers[1]):
+        office.send(media, answer)
+        office.turn()
+    late = [(each.method, each.body) for each in media.received if each.to_tag == b"late"]
+    ack = ("ACK", b"" if offer else on_hold(MUSIC.encode()))
+    assert late == [ack, ("BYE", b""), ack]
+
+
+def test_a_media_server_whose_offer_he_refuses_has_an_answer(tmp_path):
+    office = Waiting(tmp_path)
+    office.answer(office.carrier, status=488)
+    office.answer(office.media, MUSIC)
+    office.answer(office.carrier, status=488)
+    assert office.news(office.media) == ["INVITE", "ACK", "BYE"]
+    assert office.media.last("ACK").body == on_hold(MUSIC.encode())
+
+
 @pytest.mark.parametrize("is_taken", [False, True])
 def test_nobody_is_put_on_hold_who_has_hung_up_or_is_about_to_be_left(tmp_path, is_taken):
     office = Waiting(tmp_path)
