@@ -11,6 +11,7 @@ import marshal
 import sys
 import sysconfig
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import CodeType, ModuleType
@@ -128,7 +129,7 @@ def run_script(code: bytes, path: Path) -> Script:
     sys.modules[module.__name__] = module  # where dataclasses look for what annotations mean
     try:
         exec(whole := marshal.loads(code), namespace)
-    except Exception as error:
+    except (Exception, SystemExit) as error:
         message = f"{path}: running the routing script failed: {error!r}."
         raise ConfigError([message]) from error
     finally:
@@ -164,13 +165,21 @@ def _named_in(script: CodeType, namespace: dict[str, object]) -> frozenset[str]:
 
 def _codes_of(values: Iterable[object]) -> Iterator[CodeType]:
     """Of those that are functions, and of the functions that they stand before."""
-    for value in values:
+    left, seen = [*values], set()
+    while left:
+        value = left.pop()
+        if id(value) in seen:
+            continue
+        seen.add(id(value))
         if inspect.isfunction(value):
             yield value.__code__
+            for cell in value.__closure__ or ():  # where a decorator keeps what it was given
+                with suppress(ValueError):  # it is empty
+                    left.append(cell.cell_contents)
         if isinstance(value, staticmethod | classmethod):
-            yield from _codes_of([value.__func__])
+            left.append(value.__func__)
         elif callable(value) and (inner := inspect.getattr_static(value, "__wrapped__", None)):
-            yield from _codes_of([inner])
+            left.append(inner)
 
 
 def codes_in(code: CodeType) -> Iterator[CodeType]:
@@ -190,13 +199,14 @@ def modules_of(names: dict[str, object]) -> dict[Path, dict[str, object]]:
         for value in left.pop().values():
             name = value.__name__ if isinstance(value, ModuleType) else module_name(value)
             module = sys.modules.get(name)
-            file = getattr(module, "__file__", None)
-            if name in seen or not file or name.partition(".")[0] in OURS:
+            if name in seen or module is None or name.partition(".")[0] in OURS:
                 continue
             seen.add(name)
-            path = Path(file)
+            path = Path(getattr(module, "__file__", None) or "")
             if path.suffix == ".py" and not any(path.is_relative_to(each) for each in folders):
                 found[path] = vars(module)
+                left.append(vars(module))
+            elif not path.name and hasattr(module, "__path__"):  # a folder without __init__.py
                 left.append(vars(module))
     return found
 

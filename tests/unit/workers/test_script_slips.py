@@ -50,6 +50,7 @@ TIMED = "from proxy.routing.server import every\n" + "\n".join(
         ("async def on_reply(request, reply): pass", "on_reply must be a plain `def`"),
         ("def find_password(server, name, realm): pass", "find_password is no `async def`"),
         ("1 / 0", "running the routing script failed: ZeroDivisionError("),
+        ("raise SystemExit", "running the routing script failed: SystemExit()"),
         (f"{TIMED}\nlast = every(5)(on_request)", f"more than {SCRIPT_TIMERS} functions have @ev"),
         (TIMED, ""),
     ],
@@ -409,6 +410,8 @@ def test_what_wants_tracked_calls(call, tmp_path):
         "class Rules:\n    def other(self, request):\n        request.{}()",
         "class Rules:\n    @staticmethod\n    def other(request):\n        request.{}()",
         "from functools import cache\n@cache\ndef other(request):\n    request.{}()",
+        "def again(f):\n    def g(r):\n        f(r), g(r), late\n    return g\n    late = 1\n"
+        "@again\ndef other(request):\n    request.{}()",
     ],
 )
 def test_what_workers_have_to_know_of_a_script(other, is_imported, tmp_path, monkeypatch):
@@ -425,6 +428,15 @@ def test_what_workers_have_to_know_of_a_script(other, is_imported, tmp_path, mon
         script = load_policy(written(tmp_path, f"{text}\nasync def on_request(request): pass\n"))
         sys.modules.pop("own_rules", None)
         assert (script.transfers, script.hides, script.renames) == wanted
+
+
+def test_modules_in_a_plain_folder_are_its_own_too(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "own").mkdir()
+    (tmp_path / "own" / "rules.py").write_text("def other(request):\n    request.hide()")
+    script = load_policy(written(tmp_path, "import own.rules\nasync def on_request(r): pass\n"))
+    del sys.modules["own"], sys.modules["own.rules"]
+    assert script.hides
 
 
 def test_who_counts_wrong_passwords_may_ban(tmp_path):
