@@ -403,7 +403,7 @@ class Fork(BranchUser):
             elif branch.target.sleeper is not None and self.worker.waker is not None:
                 self.worker.waker.lose(branch, status, now)
         self.open -= 1
-        if status >= 600 and not self.rings_on:
+        if status >= 600 and not self.rings_on and not self.final_status:
             self.waiting = None
             if self.open > 0:
                 self.reason = REFUSED % (status, reason_phrase(status))

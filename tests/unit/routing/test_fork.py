@@ -388,6 +388,15 @@ def test_the_next_address_of_a_name_has_its_turn_after_the_time_of_its_setting(t
     assert [{one.to for one in kit.advance(time)} for time in (1.6, 0.2)] == [{first}, {second}]
 
 
+def test_a_refusal_that_crosses_an_answer_changes_nothing(tmp_path):
+    flow, told = ringing(tmp_path, ("1.0", "1.0", "1.0")), []
+    flow.world.worker.tell_nodes = told.append
+    flow.run(["reply bob 200", "reply bob2 603", "show Reason"])
+    (cancel,) = flow.reply("bob3", "180")
+    assert cancel.endswith('Reason: SIP;cause=200;text="Call completed elsewhere"')
+    assert (len(told), flow.world.count("sipherd:internal_errors")) == (1, 0)
+
+
 def test_an_operator_can_find_out_why_nothing_came_of_a_target(tmp_path):
     kit = with_policy(tmp_path, "request.relay()")
     for uri in ("sips:1@192.0.2.2", "sip:1@gone.example.net", "sip:1@192.0.2.2"):
