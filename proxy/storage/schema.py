@@ -385,7 +385,7 @@ provisioned = _table(
     _number("here", None, UNSIGNED_BIG),
 )
 
-# Not OpenSIPS': how far each node's calls are in `acc` and `missed_calls`.
+# Not OpenSIPS': how far each node's calls are in `acc` and `missed_calls`; two rows for each.
 accounted = _table(
     "sipherd_accounted",
     Column("id", UNSIGNED, primary_key=True, autoincrement=False),

@@ -27,6 +27,7 @@ LINES: Final = 500  # of one transaction
 BLOCK_BYTES: Final = 1 << 20
 LOOK_S: Final = 1.0
 REFUSED_S: Final = 30.0  # before a database that does not like our rows is tried again
+SECOND_NOTE: Final = 1 << 30  # added to the id of a node: the row that has `first_ms`
 _notes: Final = schema.accounted.c
 
 Detail = Mapping[str, Any]
@@ -37,37 +38,41 @@ class Place(NamedTuple):
 
     first: str
     position: int
+    first_ms: int = 0  # when that call has ended: it tells older files when this one is gone
 
 
 def unread(path: Path, place: Place | None) -> tuple[list[Detail], Place | None]:
     """The next calls behind a place, and the place behind them."""
     files = _files(path)
-    names = [first for first, _ in files]
+    names = [top.first for top, _ in files]
     start = names.index(place.first) if place and place.first in names else 0
-    for first, file in files[start:]:
-        position = place.position if place and place.first == first else 0
+    for top, file in files[start:]:
+        if place and top.first_ms < place.first_ms and file != path:
+            continue
+        position = place.position if place and place.first == top.first else 0
         with file.open("rb") as opened:
             opened.seek(position)
             lines = opened.read(BLOCK_BYTES).split(b"\n")[:-1][:LINES]
         if lines:
-            place = Place(first, position + sum(map(len, lines)) + len(lines))
+            place = top._replace(position=position + sum(map(len, lines)) + len(lines))
             return [detail for line in lines if (detail := _detail(line))], place
     return [], place
 
 
-def _files(path: Path) -> list[tuple[str, Path]]:
-    """The file and those renamed last, the oldest first, each by the first call in it.
+def _files(path: Path) -> list[tuple[Place, Path]]:
+    """The file and those renamed last, the oldest first, each with the place at its top.
 
     A copy stands right behind what it was made of: elsewhere it would lead back, again and again.
     """
-    found: dict[str, list[Path]] = {}
+    found: dict[Place, list[Path]] = {}
     for file in latest_files(path):
         if file.is_file():
             with file.open("rb") as opened:
                 first = _detail(opened.readline())
             if first:
-                found.setdefault(str(first["did"]), []).append(file)
-    return [(name, file) for name, alike in found.items() for file in alike]
+                top = Place(str(first["did"]), 0, round(first.get("end", 0) * 1_000))
+                found.setdefault(top, []).append(file)
+    return [(top, file) for top, alike in found.items() for file in alike]
 
 
 def _detail(line: bytes) -> Detail:
@@ -146,9 +151,11 @@ class CallRecords:
         assert self._path is not None
         node = self._child.config.node.id
         schema.accounted.create(connection, checkfirst=True)
-        query = select(_notes.first, _notes.position).where(_notes.id == node)
-        row = connection.execute(query).one_or_none()
-        noted = None if row is None else Place(*row)
+        ours = _notes.id.in_((node, node + SECOND_NOTE))
+        query = select(_notes.first, _notes.position).where(ours).order_by(_notes.id)
+        notes = connection.execute(query).all()
+        first_ms = notes[1].position if len(notes) > 1 else 0  # earlier versions have one row
+        noted = Place(notes[0].first, notes[0].position, first_ms) if notes else None
         details, place = unread(self._path, noted)
         if place is None or place == noted:  # lines that are none of ours are passed over as well
             return False
@@ -156,8 +163,9 @@ class CallRecords:
             # A statement has the columns of its first row, and not every call has every variable.
             for _, alike in groupby(rows, key=tuple):
                 connection.execute(insert(table), list(alike))
-        connection.execute(delete(schema.accounted).where(_notes.id == node))
-        connection.execute(insert(schema.accounted).values(id=node, **place._asdict()))
+        connection.execute(delete(schema.accounted).where(ours))
+        both = [(node, place.first, place.position), (node + SECOND_NOTE, "", place.first_ms)]
+        connection.execute(insert(schema.accounted).values(both))
         return True
 
     def _rows(

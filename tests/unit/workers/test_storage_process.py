@@ -858,31 +858,55 @@ def test_each_node_writes_the_records_of_its_calls_once(child, log, lines, tmp_p
     database.close()
 
 
-@pytest.mark.parametrize("accounts", [("17", None, "18"), (None, "17", None)])
-def test_a_column_for_a_variable_that_only_some_calls_have(storage, tmp_path, accounts):
-    detail = {"start": 1, "answer": 2, "end": 3, "duration": 1, "code": 200}
-    detail |= {"call_id": "c", "caller_tag": "a", "callee_tag": "b"}
-    calls = [
-        {"did": str(n), "variables": {"account": a} if a else {}} for n, a in enumerate(accounts)
-    ]
+@pytest.fixture
+def records(storage: Storage, tmp_path: Path) -> Path:
+    """The file of call detail records that the databases follow."""
     file = tmp_path / "calls.jsonl"
-    file.write_bytes(b"".join(orjson.dumps(detail | each) + b"\n" for each in calls))
-    storage.execute("ALTER TABLE acc ADD COLUMN account TEXT NOT NULL DEFAULT 'none'")
     for setting in (("cdr_file", file), ("cdr_tables", True)):
         storage.child.config = with_one(storage.child.config, "dialog", *setting)
-    storage.end(), storage.begin(), storage.turn()
+    storage.end(), storage.begin()
+    return file
+
+
+def end_call(file: Path, number: int, **more: object) -> None:
+    """A line for a call that was answered; one with a higher number has ended later."""
+    detail = {"did": str(number), "call_id": str(number), "caller_tag": "a", "callee_tag": "b"}
+    detail |= {"start": 1, "answer": 2, "end": 3 + number / 8, "duration": 1, "code": 200}
+    with file.open("ab") as opened:
+        opened.write(orjson.dumps(detail | {"variables": {}} | more) + b"\n")
+
+
+@pytest.mark.parametrize("accounts", [("17", None, "18"), (None, "17", None)])
+def test_a_column_for_a_variable_that_only_some_calls_have(storage, records, accounts):
+    for number, account in enumerate(accounts):
+        end_call(records, number, variables={"account": account} if account else {})
+    storage.execute("ALTER TABLE acc ADD COLUMN account TEXT NOT NULL DEFAULT 'none'")
+    storage.turn()
     found = storage.execute("SELECT account FROM acc ORDER BY id")
     assert found == [(each or "none",) for each in accounts]
 
 
-def test_each_database_follows_the_records_of_calls_at_its_own_pace(storage, tmp_path, monkeypatch):
+def test_an_old_file_of_calls_is_not_read_again_whatever_becomes_of_later_ones(storage, records):
+    old, reached, missed = (records.with_suffix(f".jsonl.{n}") for n in (3, 2, 1))
+    end_call(old, 1), end_call(records, 2), storage.turn(1)
+    records.rename(reached).write_bytes(b"\x1f\x8b")  # compressed
+    end_call(missed, 3), end_call(records, 4)
+    storage.end(), storage.begin(), storage.turn(1)
+    records.rename(reached)
+    os.utime(old, (time.time() + 9, time.time() + 9))  # as a copy that is made now
+    end_call(records, 0), storage.turn(1)  # the clock was set back
+    storage.execute("DELETE FROM sipherd_accounted WHERE id != 7")  # as earlier versions have it
+    end_call(records, 5), storage.turn(1)
+    assert storage.execute("SELECT callid FROM acc ORDER BY id") == [(each,) for each in "123405"]
+
+
+def test_each_database_follows_the_records_of_calls_at_its_own_pace(storage, records, monkeypatch):
     monkeypatch.setattr(call_records, "LINES", 2)
     detail = {"start": 86_400, "answer": None, "end": 86_407, "duration": 0, "code": 486}
     detail |= {"caller_tag": "a", "callee_tag": "b", "variables": {"duration": "no call's"}}
-    file, databases = tmp_path / "calls.jsonl", storage.process.stores.databases
 
     def after(seconds: float, calls: str = "") -> list[str]:
-        with file.open("ab") as opened:
+        with records.open("ab") as opened:
             opened.writelines(
                 orjson.dumps(detail | {"did": n, "call_id": n}) + b"\n" for n in calls
             )
@@ -890,9 +914,6 @@ def test_each_database_follows_the_records_of_calls_at_its_own_pace(storage, tmp
         asked = "SELECT callid FROM missed_calls ORDER BY id"
         return ["".join(row[0] for row in storage.execute(asked, database=n)) for n in (0, 1)]
 
-    for setting in (("cdr_file", file), ("cdr_tables", True)):
-        storage.child.config = with_one(storage.child.config, "dialog", *setting)
-    storage.process.call_records = CallRecords(storage.child, databases)
     storage.turn()  # there is no file yet
     assert after(1, "12345") == ["12345", "12345"]
     assert after(1, "6") == after(1) == ["123456", "123456"]
