@@ -8,6 +8,7 @@ and a database that was away gets what it lacks.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -84,7 +85,7 @@ def _detail(line: bytes) -> Detail:
     return detail if isinstance(detail, dict) and "did" in detail else {}
 
 
-def row_of(detail: Detail, table: Table, clock: DatabaseClock) -> dict[str, Any]:
+def row_of(detail: Detail, table: Table, clock: DatabaseClock, plainly: bool) -> dict[str, Any]:
     """The row of a call. Columns that somebody has added get what the file has by their names."""
     answered, ms_duration = detail["answer"], round(detail["duration"] * 1_000)
     moment = answered or detail["end"]
@@ -107,6 +108,8 @@ def row_of(detail: Detail, table: Table, clock: DatabaseClock) -> dict[str, Any]
     for column in table.columns:
         if column.name in told and column.name != "id":
             value = told[column.name]
+            if plainly and isinstance(value, str):
+                value = value.encode("ascii", "backslashreplace").decode().replace("\0", r"\x00")
             width = getattr(column.type, "length", None)
             row[column.name] = value[:width] if isinstance(value, str) and width else value
     return row
@@ -133,7 +136,7 @@ class CallRecords:
                 file = self._path.stat()
                 if self._known.get(database) == (file.st_ino, file.st_size):
                     continue
-                if database.transaction(self._follow):
+                if self._write(database):
                     self._due[database] = now
                     more = True
                 else:
@@ -147,7 +150,14 @@ class CallRecords:
                 continue
         return more
 
-    def _follow(self, connection: Connection) -> bool:
+    def _write(self, database: Database) -> bool:
+        """The next calls; if the database refuses them, once more in letters that it surely has."""
+        try:
+            return database.transaction(self._follow)
+        except BadStatement:
+            return database.transaction(partial(self._follow, plainly=True))
+
+    def _follow(self, connection: Connection, plainly: bool = False) -> bool:
         assert self._path is not None
         node = self._child.config.node.id
         schema.accounted.create(connection, checkfirst=True)
@@ -159,7 +169,7 @@ class CallRecords:
         details, place = unread(self._path, noted)
         if place is None or place == noted:  # lines that are none of ours are passed over as well
             return False
-        for table, rows in self._rows(connection, details):
+        for table, rows in self._rows(connection, details, plainly):
             # A statement has the columns of its first row, and not every call has every variable.
             for _, alike in groupby(rows, key=tuple):
                 connection.execute(insert(table), list(alike))
@@ -169,7 +179,7 @@ class CallRecords:
         return True
 
     def _rows(
-        self, connection: Connection, details: list[Detail]
+        self, connection: Connection, details: list[Detail], plainly: bool
     ) -> Iterator[tuple[Table, list[dict[str, Any]]]]:
         clock = DatabaseClock(connection.dialect)
         clock.read(connection)
@@ -177,4 +187,4 @@ class CallRecords:
             times = [Column(each, schema.TIME) for each in ("time", "created")]
             table = Table(name, MetaData(), *times, autoload_with=connection)
             some = [each for each in details if (each["answer"] is not None) == answered]
-            yield table, [row_of(each, table, clock) for each in some]
+            yield table, [row_of(each, table, clock, plainly) for each in some]

@@ -886,6 +886,19 @@ def test_a_column_for_a_variable_that_only_some_calls_have(storage, records, acc
     assert found == [(each or "none",) for each in accounts]
 
 
+def test_letters_that_a_table_of_calls_refuses_hold_up_no_call(storage, records):
+    """Whoever is called chooses the phrase, and OpenSIPS' tables are often in latin1."""
+    judge = "WHEN instr(CAST(NEW.sip_reason AS BLOB), x'00') OR NEW.sip_reason GLOB '*[^ -~]*'"
+    judge += " BEGIN SELECT RAISE(ABORT, 'no'); END"
+    storage.execute(f"CREATE TRIGGER judge BEFORE INSERT ON acc {judge}")
+    phrases = ["\N{MUSHROOM}" * 9, "a\0b\0", "OK"]
+    for number, phrase in enumerate(phrases):
+        end_call(records, number, phrase=phrase), storage.turn(1)
+    asked = "SELECT sip_reason FROM acc ORDER BY id"
+    found = [[row[0] for row in storage.execute(asked, database=n)] for n in (0, 1)]
+    assert found == [[(r"\U0001f344" * 9)[:32], r"a\x00b\x00", "OK"], phrases]
+
+
 def test_an_old_file_of_calls_is_not_read_again_whatever_becomes_of_later_ones(storage, records):
     old, reached, missed = (records.with_suffix(f".jsonl.{n}") for n in (3, 2, 1))
     end_call(old, 1), end_call(records, 2), storage.turn(1)
