@@ -108,6 +108,8 @@ def row_of(detail: Detail, table: Table, clock: DatabaseClock, plainly: bool) ->
     for column in table.columns:
         if column.name in told and column.name != "id":
             value = told[column.name]
+            if isinstance(value, list | dict):
+                value = orjson.dumps(value).decode()
             if plainly and isinstance(value, str):
                 value = value.encode("ascii", "backslashreplace").decode().replace("\0", r"\x00")
             width = getattr(column.type, "length", None)

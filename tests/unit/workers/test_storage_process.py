@@ -886,6 +886,14 @@ def test_a_column_for_a_variable_that_only_some_calls_have(storage, records, acc
     assert found == [(each or "none",) for each in accounts]
 
 
+def test_a_column_for_what_is_more_than_one_value_gets_json(storage, records):
+    for column in ("profiles", "media"):
+        storage.execute(f"ALTER TABLE acc ADD COLUMN {column} TEXT")
+    end_call(records, 1, profiles=[["caller", "alice"]], media={"lost": 2}), storage.turn()
+    found = storage.execute("SELECT profiles, media FROM acc")
+    assert found == [('[["caller","alice"]]', '{"lost":2}')]
+
+
 def test_letters_that_a_table_of_calls_refuses_hold_up_no_call(storage, records):
     """Whoever is called chooses the phrase, and OpenSIPS' tables are often in latin1."""
     judge = "WHEN instr(CAST(NEW.sip_reason AS BLOB), x'00') OR NEW.sip_reason GLOB '*[^ -~]*'"
