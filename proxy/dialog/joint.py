@@ -98,6 +98,7 @@ class Plan(Kept):
     user: bytes = b""  # at whose expense: name, realm and domain, with zero bytes between
     cancels: int = 0  # the new call ends when who has asked for it hangs up
     left: int = 0  # who has asked for it has hung up
+    hung_up: int = 0  # the call ends, but that BYE has yet to be answered
     silent: int = 0  # nobody wants to hear how it goes (RFC 4488)
     brief: int = 0  # but for the end
     dismisses: int = 0  # who has asked for it gets a BYE at once
@@ -134,6 +135,11 @@ class Plan(Kept):
     def newcomer(self) -> End:
         """The new party, in its call."""
         return End(self.new, b"", self.callee, bool(self.open_callee))
+
+    @property
+    def has_both(self) -> bool:
+        """Whether both who have talked until now are still there."""
+        return not self.left and not self.hung_up
 
     def leaver(self, key: bytes) -> End:
         """Who has asked for it, in the call `key` which has the plan."""

@@ -88,7 +88,7 @@ class Interlude(Timed):
         self.taker = response.to_tag
         _, plan = self.transfer.opened()
         said, connect = description_of(response), partial(self.connect, response)
-        if plan is None or plan.step != CALLING or not said or plan.held:
+        if plan is None or plan.step != CALLING or not said or plan.held or plan.hung_up:
             connect(b"", b"")
         elif self.transfer.demand is not None and plan.held_as:
             go_on = self.held_up(connect)
@@ -172,7 +172,7 @@ class Interlude(Timed):
     def fire(self, timer: int, now: float) -> None:
         """Put who has asked for the transfer on hold, if he is still there."""
         _, plan = self.transfer.opened()
-        if plan is not None and plan.step == CALLING and not plan.left:
+        if plan is not None and plan.step == CALLING and plan.has_both:
             leaver, held = plan.leaver(self.transfer.key), on_hold(self.said)
             Reinvite(self.transfer, leaver, "held_off_as", held, nothing).begin()
 

@@ -214,7 +214,9 @@ class Transfer(Timed):
         moved = moved_end(dialog, plan)
         if plan.left:
             self.entertain(moved, stop)
-        if plan.offered and plan.asks:
+        if plan.hung_up:
+            self.give_up(b"487 Request Terminated")
+        elif plan.offered and plan.asks:
             self.ask(partial(demanded, self))
         elif plan.offered and self.settle(plan.offer, partial(self.join, plan.acked_as, b"")):
             return  # that was the answer to an offer of his
@@ -474,7 +476,7 @@ class Transfer(Timed):
         if self.settle(b"", self.end_failed):
             return
         dialog, plan = self.opened()
-        if dialog is not None and plan is not None and plan.brought_as and not plan.left:
+        if dialog is not None and plan is not None and plan.brought_as and plan.has_both:
             self.interlude = self.interlude or Interlude(self, moved_end(dialog, plan))
             self.interlude.give_back(plan)
             return
@@ -535,7 +537,9 @@ class Transfer(Timed):
     def cancel(self) -> None:
         """Nobody is left whom the new party could talk to."""
         self.end_interlude()
-        _, plan = self.opened()
+        dialog, plan = self.opened()
+        if dialog is not None and dialog.is_live:  # no re-INVITE may follow a BYE (§15.1.1)
+            self.note(hung_up=1)
         if plan is not None and plan.is_known:
             if plan.step in (ASKING, MOVING):
                 self.give_up(b"487 Request Terminated")

@@ -180,6 +180,35 @@ def test_who_hangs_up_as_he_is_joined_leaves_nobody_behind(tmp_path):
 
 
 @pytest.mark.parametrize(
+    ("policy", "leaver", "before", "late"),
+    [
+        (policies.holds, "carrier", [("carrier", 200)], ("103", 200)),
+        (policies.cancels, "102", [], ("103", 200)),
+        (policies.renegotiates, "carrier", [], ("103", 200)),
+        (policies.plays_music, "carrier", [], ("moh", 200)),
+        (policies.plays_music, "carrier", [("moh", 200), ("carrier", 200)], ("103", 487)),
+        (policies.cancels, "carrier", [("103", 200), ("carrier", 491)], None),
+    ],
+)
+def test_nobody_gets_a_reinvite_while_a_bye_is_open(tmp_path, policy, leaver, before, late):
+    """An answer has crossed the CANCEL, or a re-INVITE was yet to come (RFC 3261 §15.1.1)."""
+    office = Mixture(tmp_path, policy)
+    for name, status in before:
+        phone = office.phones[name]
+        office.send(phone, phone.reply(status, "INVITE", headers=SDP, body=SAID[name]))
+        office.turn()
+    for phone in (office.carrier, office.second):
+        office.news(phone)
+    office.hang_up(leaver)
+    if late:
+        office.answer(office.phones[late[0]], SAID[late[0]], late[1])
+    office.turn(3)
+    assert "INVITE" not in office.news(office.carrier) + office.news(office.second)
+    if late != ("103", 487):
+        assert office.phones[late[0] if late else "103"].last("BYE")
+
+
+@pytest.mark.parametrize(
     ("reason", "code", "told"),
     [
         (EndReason.SETUP_TIMEOUT, 408, b"487 Request Terminated"),
