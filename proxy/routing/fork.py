@@ -382,7 +382,7 @@ class Fork(BranchUser):
     def try_other_flow(self, branch: Branch, now: float) -> None:
         """A phone was not reached by its newest flow: by the next one (RFC 5626 §7)."""
         other = branch.target.other_flow
-        if other is not None and not self.final_status and not self.cancelled:
+        if other is not None and not self.final_status:
             self.open += 1
             self.start_branch(other, branch.breadth, now)
 
@@ -397,7 +397,7 @@ class Fork(BranchUser):
         branch.status = status
         if not self.final_status:
             branch.response = message
-        if message is None or status == FLOW_FAILED:
+        if (message is None or status == FLOW_FAILED) and not branch.given_up:
             if branch.target.other_flow is not None:
                 self.try_other_flow(branch, now)
             elif branch.target.sleeper is not None and self.worker.waker is not None:
@@ -651,9 +651,10 @@ class Fork(BranchUser):
         """Somebody has not given any sign of life: the next address, while it may still answer."""
         if self.final_status or self.leave(now):
             return
+        is_wanted = not branch.given_up  # no CANCEL and no 6xx has come meanwhile
         follows = branch.state == CALLING and branch.attempt + 1 < len(branch.addresses)
         self.write_off(branch, now)
-        if follows:
+        if is_wanted and follows:
             client = branch.client
             if client is not None and not self.invite:
                 branch.state = FINAL
@@ -663,7 +664,7 @@ class Fork(BranchUser):
             successor.addresses = branch.addresses
             successor.attempt = branch.attempt + 1
             self.call(successor, now)
-        else:
+        elif is_wanted:
             self.try_other_flow(branch, now)
         if self.open == 0:
             self.exhausted(now)

@@ -23,6 +23,7 @@ from workers.testing.policy_kit import PolicyKit
 
 PHONES = ("bob", "bob2", "bob3")
 STATUSES = (100, 180, 183, 200, 302, 401, 404, 408, 480, 486, 487, 500, 503, 603)
+FLOW = '<sip:bob@192.0.2.{}:5060>;+sip.instance="<urn:uuid:1>";reg-id={}'
 
 step = st.one_of(
     st.tuples(st.sampled_from(PHONES), st.sampled_from(STATUSES)),
@@ -386,6 +387,27 @@ def test_the_next_address_of_a_name_has_its_turn_after_the_time_of_its_setting(t
     kit.world.names, kit.world.worker.failover = {b"gw.example.net": (first, second)}, 1.7
     kit.request("INVITE", "sip:1@example.com")
     assert [{one.to for one in kit.advance(time)} for time in (1.6, 0.2)] == [{first}, {second}]
+
+
+@pytest.mark.parametrize("ending", ["cancel alice", "reply desk 603"])
+@pytest.mark.parametrize(
+    ("contacts", "then"),
+    [
+        (["<sip:bob@two.example.net>"], "wait 40"),
+        ([FLOW.format(3, 1), FLOW.format(2, 2)], "wait 40"),
+        ([FLOW.format(3, 1), FLOW.format(2, 2)], "reply bob 430"),
+    ],
+)
+def test_no_other_way_to_a_phone_is_tried_when_the_call_is_over(tmp_path, contacts, then, ending):
+    flow = Flow(tmp_path)
+    flow.run(["world names=two.example.net:192.0.2.2:5060+192.0.2.3:5060"])
+    flow.run(["registered alice 192.0.2.1:5060", "registered desk 192.0.2.4:5060 user=bob"])
+    flow.run(["phone bob 192.0.2.2:5060", "phone spare 192.0.2.3:5060 user=bob"])
+    for contact in contacts:
+        flow.register("spare" if "192.0.2.3" in contact else "bob", contact=contact)
+        flow.wait("1")
+    assert {line.split()[0] for line in flow.invite("alice", "bob")} == {"alice", "bob", "desk"}
+    assert not [line for line in flow.run([ending, then]) if "spare" in line]
 
 
 def test_a_refusal_that_crosses_an_answer_changes_nothing(tmp_path):
