@@ -122,6 +122,8 @@ class Server(ForkUser):
 
     def _look_up(self, url: str, body: bytes | None, content_type: str, timeout: float) -> Pending:
         check_question(url, body, content_type)
+        if body is not None:
+            self.stay()
         self.take_turn()
         worker = self.worker
         if worker.lookups is None:

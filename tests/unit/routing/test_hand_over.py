@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from proxy.routing.questions.http_lookup import Lookups
 from proxy.routing.questions.sql import SqlQueries
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
@@ -56,6 +57,11 @@ async def change_and_answer(request: Any) -> None:
     request.reply(200)
 
 
+async def post_and_answer(request: Any) -> None:
+    await request.http_post("http://127.0.0.1/", "{}")
+    request.reply(200)
+
+
 async def count_and_answer(request: Any) -> None:
     request.table("seen").increment("requests")
     request.reply(200)
@@ -63,12 +69,20 @@ async def count_and_answer(request: Any) -> None:
 
 @pytest.mark.parametrize(
     "policy",
-    [relay_and_go_on, wait_and_answer, send_and_answer, change_and_answer, count_and_answer],
+    [
+        relay_and_go_on,
+        wait_and_answer,
+        send_and_answer,
+        change_and_answer,
+        post_and_answer,
+        count_and_answer,
+    ],
 )
 @pytest.mark.parametrize("uri", ["REGISTER sip:192.0.2.7", "OPTIONS sip:192.0.2.7"])
 def test_it_ends_here(tmp_path, alice, policy, uri):
     world, changed = World(tmp_path, policy=policy), []
     world.worker.database = SqlQueries(lambda *asked: changed.append(asked), world.counters)
+    world.worker.lookups = Lookups(0, 0, changed.append, world.worker.pendings, world.counters)
     tables = world.worker.toolbox.tables = AnyTables(world.worker, tmp_path)
     elsewhere = Elsewhere(world)
     data = alice.request(*uri.split())
