@@ -33,11 +33,6 @@ def is_never_asked(name: str) -> bool:
     return word is not None and (word.how == "done" or word.ours.startswith("request.log("))
 
 
-def text_of_jump(jump: Jump) -> str:
-    """The value that a `return` gives."""
-    return "" if jump.value is None else text_of(jump.value)
-
-
 def asks_for_nat(test: Expression) -> bool:
     """Whether a condition asks for nothing but whether somebody is behind a NAT."""
     if isinstance(test, Unary) and test.sign == "!":

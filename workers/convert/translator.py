@@ -34,6 +34,7 @@ from workers.convert.grammar import (
     Expression,
     If,
     Jump,
+    Literal,
     Statement,
     Switch,
     Unary,
@@ -52,7 +53,6 @@ from workers.convert.idioms import (
     is_never_asked,
     loses_nothing,
     refuses,
-    text_of_jump,
     with_media,
 )
 from workers.convert.layout import (
@@ -95,6 +95,8 @@ from workers.convert.scope import (
 )
 from workers.convert.shared_tables import read_entry, write_entry
 from workers.convert.switches import as_conditions
+from workers.convert.tokens import NUMBER
+from workers.convert.unset import constant_in
 from workers.convert.variables import OWN, name_in, parts
 from workers.convert.words import CALLED, CALLS, COMFORT, SAFETY
 
@@ -318,7 +320,7 @@ class Translator(Scope):
         is_forgotten = route != "route[]" and not self.asked.get(route)  # what it returns
         back = ("return", "break") if is_forgotten else ()
         jumps = [each for each in self.rest if isinstance(each, Jump)]
-        if all(each.kind in back and text_of_jump(each) != "0" for each in jumps):
+        if all(each.kind in back and not self._is_zero(each.value) for each in jumps):
             self.account.mark(self.row, self.last_row, CARRIED, "nobody gets further than this")
             self.exit()
 
@@ -607,7 +609,6 @@ class Translator(Scope):
             self.statement(each)
 
     def _jump(self, statement: Jump, rc: Code | None) -> None:
-        value = text_of(statement.value) if statement.value is not None else ""
         if (
             statement.kind == "break"
             and self.loop
@@ -624,13 +625,20 @@ class Translator(Scope):
             self._action(Action(statement.first, statement.last, given), None)  # for its own sake
             if not self.path:
                 return
-        if statement.kind in ("drop", "exit") or value == "0" or is_over:
+        if statement.kind in ("drop", "exit") or self._is_zero(given) or is_over:
             self.exit(statement.kind == "drop")
             return
+        if given and _may_be_zero(given):
+            rows, zero = (statement.first, statement.last), Literal(NUMBER, "0")
+            self._if(If(*rows, Binary("==", given, zero), [Jump(*rows, "exit", None)], []), rc)
         number = self._returned(given) if is_asked else ""
         self.returning = self.returning.joined(self.path)
         self.nodes.append(Leave("return", number))
         self.path = Path({})
+
+    def _is_zero(self, value: Expression | None) -> bool:
+        """Whether a `return` ends the script: 0, however it is written."""
+        return value is not None and constant_in(self, value) == 0
 
     def _returned(self, value: Expression | None) -> str:
         if value is None:
@@ -728,6 +736,14 @@ def from_relay(nodes: Nodes) -> Nodes:
         if isinstance(node, Leave) or re.search(r"relay|gateways", flat([node])):
             return nodes[at:]
     return []
+
+
+def _may_be_zero(value: Expression) -> bool:
+    """Whether only the running script knows if it returns 0: it is calculated, or has been."""
+    if isinstance(value, Variable):
+        named = parts(value.text)
+        return named.base in OWN or bool(named.changes)
+    return isinstance(value, Binary) and value.sign in "+-*/%" and not has_call(value)
 
 
 def _is_said(node: object) -> bool:

@@ -75,7 +75,7 @@ def is_number_or_nothing(scope: Scope, value: Expression) -> bool:
 
 def as_compared(scope: Scope, value: Binary, code: Code) -> Code:
     """A comparison whose left side may have no value."""
-    left, said = value.left, _constant(scope, value.right)
+    left, said = value.left, constant_in(scope, value.right)
     if "missing(" in code.text or not isinstance(left, Variable):
         return code
     if KAMAILIO in scope.constants:
@@ -105,7 +105,7 @@ def as_compared(scope: Scope, value: Binary, code: Code) -> Code:
 
 def is_no_zero(scope: Scope, value: Binary) -> Code | None:
     """`$var(x) != ""` in Kamailio, where 0 does not differ from an empty text."""
-    if KAMAILIO not in scope.constants or _constant(scope, value.right) != "":
+    if KAMAILIO not in scope.constants or constant_in(scope, value.right) != "":
         return None
     if not isinstance(value.left, Variable) or parts(value.left.text).base != "var":
         return None
@@ -141,10 +141,10 @@ def remark_on_zero(scope: Scope, value: Binary, first: Expression) -> None:
         scope.remark(f"{text_of(value)}: {told}", CALLS)
 
 
-def _constant(scope: Scope, value: Expression) -> str | int | None:
+def constant_in(scope: Scope, value: Expression) -> str | int | None:
     """What a text or number of the script says; None for anything else."""
     if isinstance(value, Unary) and value.sign == "-":
-        number = _constant(scope, value.value)
+        number = constant_in(scope, value.value)
         return -number if isinstance(number, int) else None
     if not isinstance(value, Literal):
         return None
