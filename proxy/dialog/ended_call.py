@@ -63,7 +63,7 @@ def keep_answered(ring: EventRing, key: bytes, payload: bytes, node: int) -> byt
     put_u16(q, 2, SUCCESS)
     put_u16(q, 4, node)
     put_u64(q, 8, get_u64(p, AT_CREATED))
-    talked = get_u64(p, AT_ENDED) - answered
+    talked = max(get_u64(p, AT_ENDED), answered) - answered  # clocks differ, and are put back
     put_u32(q, 16, talked if talked < LONGEST_MS else LONGEST_MS)
     put_u32(q, 20, 1)
     q[AT_SIZES] = who_size

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from proxy.dialog.decoded import DialogRecord, encode
@@ -26,6 +26,7 @@ CALL_IDS = st.sampled_from([b"c1@x", b"+C1", b"c" * 119, b"c" * 200, b"@"])
 
 
 @given(URIS, URIS, SOURCES, CALL_IDS, st.integers(0, 1 << 33))
+@example(b"sip:a@x", b"sip:b@x", b"192.0.2.1:1", b"c", -1)  # ended by a node whose clock is behind
 def test_both_ways_keep_the_same(caller, callee, source, call_id, talked_ms):
     record = DialogRecord(call_id + b"\0tag", created_ms=1_700_000_000_000, owner=7)
     record.answered_ms = record.created_ms + 5_000
