@@ -62,13 +62,15 @@ def take_number(leg: Leg, to_caller: bool, number: int = 0) -> int:
         taken = _after(last, leg.caller_generated, leg.caller_since, leg.caller_before)
     else:
         taken = _after(max(leg.caller_cseq, number), leg.generated, leg.since, leg.before)
+    if taken[0] > CSEQ:
+        return 0
     if number:
         taken = (*taken[:2], taken[0] - number)
     if to_caller:
         leg.caller_generated, leg.caller_since, leg.caller_before = taken
     else:
         leg.generated, leg.since, leg.before = taken
-    return taken[0] if taken[0] <= CSEQ else 0
+    return taken[0]
 
 
 def count_on(record: DialogRecord, tag: bytes, number: int, sent: int) -> bool:

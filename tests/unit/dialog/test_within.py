@@ -11,6 +11,7 @@ from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
 from proxy.dialog.joint import count_from, heard, last_sent, names_shown
 from proxy.dialog.numbering import came_as, count_on, sent_as, take_number
 from proxy.dialog.record import key_of
+from proxy.dialog.soundness import is_plausible_record
 from proxy.dialog.within import HEADER_LINES, Content, request_within, way_to
 from proxy.errors import BadMessage
 from proxy.sip.header_ids import CONTACT, ROUTE
@@ -202,10 +203,11 @@ def test_any_mixture_rises(seed):
             assert direction.passed(direction.sent) == out  # repeated: the same number
 
 
-def test_the_last_number_there_is():
-    leg = Leg(caller_cseq=0x7FFFFFFE)
-    assert take_number(leg, False) == 0x7FFFFFFF
-    assert take_number(leg, False) == 0
+@pytest.mark.parametrize("to_caller", [True, False])
+def test_the_last_number_there_is(to_caller):
+    leg = Leg(cseq=0x7FFFFFFE, caller_cseq=0x7FFFFFFE)
+    assert [take_number(leg, to_caller) for _ in range(2)] == [0x7FFFFFFF, 0]
+    assert is_plausible_record(encode(DialogRecord(KEY, callees=[leg]))), "other nodes take it"
 
 
 def test_an_invite_that_went_on_under_another_number_is_counted_on_from_there():
