@@ -160,7 +160,7 @@ def contact_here(hidden: Hidden, side: bytes, contact: bytes, info: bytes = b"")
     if holds(route, b","):  # by the name that the reader knows us by
         route = split_commas(route)[0 if side == TO_CALLER else -1]
     place = route[len(b"<sip:") : route.index(b";lr")].removesuffix(b":5060")
-    user = parse_uri(contact).user if holds(hidden.flags, USERS) else b""
+    user = parse_uri(contact).user if contact and holds(hidden.flags, USERS) else b""
     if info or not hidden.stands_between:
         info = (info or b";did=" + hidden.did()) + b";th=" + side
     if holds(hidden.flags, NAMED):

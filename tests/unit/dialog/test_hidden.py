@@ -42,6 +42,11 @@ def test_a_contact_leads_here_and_says_what_call_it_is(flags, info, uri):
         assert b"<%b>" % with_parameters(uri) == plain
 
 
+def test_who_has_named_no_contact_has_no_user_to_keep():
+    """The other side gets its BYE all the same."""
+    assert contact_here(Hidden(b"tub", ours=OURS), TO_CALLEE, b"") == b"<sip:192.0.2.100>"
+
+
 def test_each_side_sees_the_address_of_its_own_network():
     hidden = Hidden(b"t", ours=b"<sip:10.0.0.1;lr;did=1.2.3>, <sip:203.0.113.1:5070;lr;did=1.2.3>")
     to_caller, to_callee = (contact_here(hidden, to, CONTACT) for to in (TO_CALLER, TO_CALLEE))
