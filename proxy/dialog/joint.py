@@ -130,6 +130,8 @@ class Plan(Kept):
     asked_as: int = 0  # of that to who gets him back,
     returned_as: int = 0  # and of the one by which he is given back
     held_off_as: int = 0  # and of that which puts the former on hold meanwhile
+    brought: bytes = b""  # the offer by which who is moved has been brought where he waits
+    renewed_as: int = 0  # the CSeq of a re-INVITE that refreshes his session (renewal.py)
 
     @property
     def newcomer(self) -> End:

@@ -100,10 +100,8 @@ class Accepted:
         dialog = transfer.dialog()
         if dialog is not None and plan.offered:
             waits = transfer.interlude = Interlude(transfer, moved_end(dialog, plan))
-            waits.bring(
-                "brought_as",
-                on_hold(plan.offered),
-                lambda said, answer: None if answer else waits.do_without(),
+            waits.send_off(
+                on_hold(plan.offered), lambda said, answer: None if answer else waits.do_without()
             )
 
     def entertain(self, kind: type[ServerRequest]) -> None:

@@ -24,6 +24,7 @@ from proxy.routing.joints.consulting import on_hold
 from proxy.routing.joints.messages import Acknowledgement
 from proxy.routing.joints.offering import is_as_told
 from proxy.routing.joints.reinvite import Reinvite, Then, nothing
+from proxy.routing.joints.renewal import Renewal
 from proxy.routing.media.music import play
 from proxy.sip.description import description_of
 from proxy.sip.message import Message
@@ -49,14 +50,14 @@ class Interlude(Timed):
         self.taker = b""  # the media server's tag
         self.acknowledgement: Acknowledgement | None = None
         self.is_asking = False  # who waits has yet to answer a re-INVITE
-        self.next: Callable[[], None] | None = None  # what has to wait for that
+        self.next: list[Callable[[], None]] = []  # what has to wait for that
         self.said = b""  # what he has answered last
         self.offer: Reinvite | None = None  # by which he comes back
 
     def holds_up(self, step: Callable[[], None]) -> bool:
         """Whether a step of the transfer has to wait; it comes later, then."""
         if self.is_asking:
-            self.next = step
+            self.next.append(step)
         return self.is_asking
 
     def forget(self) -> None:
@@ -85,6 +86,8 @@ class Interlude(Timed):
         if self.taker:
             self.turn_away(response)
             return
+        if self.holds_up(partial(self.answered, response)):
+            return
         self.taker = response.to_tag
         _, plan = self.transfer.opened()
         said, connect = description_of(response), partial(self.connect, response)
@@ -95,7 +98,7 @@ class Interlude(Timed):
             own = self.transfer.demand.said
             self.transfer.settle(said, lambda: go_on(own, b""))
         else:
-            self.bring("brought_as", said, connect)
+            self.send_off(said, connect)
 
     def turn_away(self, response: Message) -> Acknowledgement | None:
         """Hang up on a media server."""
@@ -152,6 +155,21 @@ class Interlude(Timed):
 
         self.transfer.ask(self.held_up(offered))
 
+    def send_off(self, offer: bytes, then: Then) -> None:
+        """Bring him where he waits; the Plan keeps the offer that he has taken."""
+
+        def note(said: bytes, answer: bytes) -> None:
+            if said:
+                self.transfer.note(brought=offer)
+            then(said, answer)
+
+        self.bring("brought_as", offer, note)
+
+    def renew(self, plan: Plan, text: bytes) -> None:
+        """Refresh his session, unless he has yet to answer something else."""
+        if not self.is_asking:
+            Renewal(self.transfer, self.moved, plan, text, self.held_up(nothing)).begin()
+
     def bring(self, number: str, offer: bytes, then: Then) -> None:
         """Let who waits hear where his media go from now on."""
         Reinvite(self.transfer, self.moved, number, offer, self.held_up(then)).begin()
@@ -162,8 +180,8 @@ class Interlude(Timed):
         def go_on(said: bytes, answer: bytes) -> None:
             self.is_asking = False
             then(said, answer)
-            step, self.next = self.next, None
-            if step is not None:
+            steps, self.next = self.next, []
+            for step in steps:
                 step()
 
         self.is_asking = True

@@ -48,6 +48,7 @@ from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.within import Content
 from proxy.limits.counters import TRANSFERS_FAILED, TRANSFERS_JOINED
 from proxy.routing.client.own_requests import Once, settle_bye
+from proxy.routing.hiding.timers import note as note_timers
 from proxy.routing.joints.consulting import give_back, on_hold, want_offer
 from proxy.routing.joints.interlude import Interlude
 from proxy.routing.joints.messages import PAUSE_S, Acknowledgement, within
@@ -56,6 +57,7 @@ from proxy.routing.joints.offering import Correction, Demand, Move, correct, dem
 from proxy.routing.joints.own_side import vacate
 from proxy.routing.joints.referral import news
 from proxy.routing.joints.reinvite import ROUNDS, Then, nothing
+from proxy.routing.joints.renewal import to_renew
 from proxy.routing.joints.streams import seen_by_engine
 from proxy.routing.media.anchoring import Anchoring, caller_of, is_anchored
 from proxy.routing.media.music import play, stop
@@ -524,8 +526,10 @@ class Transfer(Timed):
         """Who has asked for it has hung up: it goes on, with music for the other one."""
         self.note(left=1)
         dialog, plan = self.opened()
-        is_waiting = plan is not None and plan.step in (CALLING, ASKING) and not plan.music
-        if dialog is not None and plan is not None and is_waiting:
+        if dialog is None or plan is None:
+            return
+        note_timers(self.worker, dialog, {bool(plan.is_caller): None})  # he refreshes nothing more
+        if plan.step in (CALLING, ASKING) and not plan.music:
             self.entertain(moved_end(dialog, plan), play)
 
     def entertain(self, moved: End, how: Callable[[Anchoring, Dialog, bytes], None]) -> None:
@@ -594,10 +598,14 @@ class Transfer(Timed):
         return self.revise(put)
 
     def outlive(self) -> None:
-        """Note that somebody is at it, and has been for a while."""
-        _, plan = self.opened()
-        if plan is not None:
-            self.note(tries=min(plan.tries, 1))
+        """Note that somebody is at it, and has been for a while; a session may need a refresh."""
+        dialog, plan = self.opened()
+        if dialog is None or plan is None:
+            return
+        self.note(tries=min(plan.tries, 1))
+        if text := to_renew(dialog.record(), plan, self.worker.wall):
+            self.interlude = self.interlude or Interlude(self, moved_end(dialog, plan))
+            self.interlude.renew(plan, text)
 
     def close(self) -> None:
         """Nothing is left to do."""

@@ -102,10 +102,15 @@ class Mixture(Moving):
             self.send(phone, self.byes[name])
             self.gone.add(name)
 
-    def look(self) -> None:
+    def sweep(self) -> None:
         """The timekeeper tells of what is due."""
+        Telling(self.world.joints).sweep()
+        self.hand_out(self.world.collect())
+
+    def look(self) -> None:
+        """It does so for a while."""
         for _ in range(3):
-            Telling(self.world.joints).sweep()
+            self.sweep()
             self.turn(1)
 
     def happen(self) -> str:
