@@ -20,7 +20,8 @@ from proxy.dialog.layout import (
     LEG_TAG,
     ROUTES,
 )
-from proxy.dialog.record import leg_string, string
+from proxy.dialog.record import find_leg, leg_string, string
+from proxy.limits.bounds import DIALOG_LEGS
 from proxy.shm.named_values import listed, pairs, value_of
 from proxy.sip.headers import split_commas
 from proxy.sip.uri import parse_uri
@@ -134,6 +135,10 @@ def noted(payload: bytes, tag: bytes, hidden: Hidden, call_id: bytes) -> dict[by
     if value_of(notes, tag) == hidden.ours:
         return {}
     known = dict(pairs(notes))
+    if len(known) > 2 * DIALOG_LEGS:  # more have rung than are told apart: they must not fill it
+        for name in list(known):
+            if find_leg(payload, name.removesuffix(USED)) < 0:
+                del known[name]
     known |= {b"": hidden.flags + b" " + hidden.prefix, tag: hidden.ours}
     return {b"hidden": listed([*known.items()])} | ({b"call_id": call_id} if call_id else {})
 

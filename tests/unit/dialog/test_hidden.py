@@ -12,11 +12,12 @@ from proxy.dialog.hidden import (
     contact_here,
     counted,
     hidden_in,
+    noted,
     with_parameters,
 )
 from proxy.dialog.layout import HEAD, LATER
 from proxy.dialog.record import with_string
-from proxy.shm.named_values import listed
+from proxy.shm.named_values import listed, pairs
 
 OURS = b"<sip:192.0.2.100:5060;lr;did=1.2.3>"
 CONTACT = b"sip:bob@10.0.0.7:5062"
@@ -77,6 +78,17 @@ def test_numbers_go_on_from_a_request_of_ours(generated, used):
     )
     hidden = hidden_in(payload, HEAD)
     assert (hidden.shift(to_callee=False), hidden.is_uncounted()) == (used, False)
+
+
+def test_who_lets_many_tags_ring_leaves_room_in_the_record_for_the_answer():
+    record = DialogRecord(b"x\0a", callees=[Leg(b"0")])
+    record.hidden = listed([(b"0\0", b"/6")])
+    for number in range(100):
+        fields = noted(encode(record), b"%d" % number, Hidden(b"tb", ours=OURS), b"")
+        record.hidden = fields[b"hidden"]
+    known = dict(pairs(record.hidden))
+    assert {b"", b"0", b"0\0", b"99"} <= set(known)
+    assert len(known) < 40
 
 
 def test_a_user_may_look_like_our_parameters():
