@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from dataclasses import replace
-from itertools import pairwise
-from typing import Final
+from itertools import pairwise, takewhile
+from typing import Final, NamedTuple
 
+from workers.convert.code import BOOL, Code
 from workers.convert.grammar import (
     Action,
     Assign,
@@ -20,13 +21,42 @@ from workers.convert.grammar import (
     parts_of,
     text_of,
 )
+from workers.convert.layout import (
+    Fork,
+    Line,
+    Nodes,
+    asks_with_effect,
+    ends,
+    flat,
+    is_log,
+    leaves,
+    lines_in,
+)
+from workers.convert.report import DECIDE
 from workers.convert.scope import CHOICES, Scope
-from workers.convert.words import CALLS
+from workers.convert.words import CALLS, COMFORT
 
 # Lines of their own, which would not fit into the second half of a condition.
 DONE_BEFORE: Final = frozenset(["topology_hiding", "record_route", "b2b_init_request"])
 RESULTS: Final = ("$rc", "$retcode", "$?", "retcode")
 ANSWERS_503: Final = "where no gateway is free, relay_to() answers 503"
+TOO_EARLY: Final = "what is done for the gateway is done too where none is free: undo it there"
+NOT_ASKED: Final = "whether a gateway is free is asked only of what comes to the relay"
+_RELAY: Final = "way = await request.relay_to("
+_CHOSEN: Final = re.compile(
+    r'(?:request\.values\[")?(gateways|needed)(?:"\])? = (?!request\.values\.pop)'
+)
+_SET: Final = re.compile(r'(?:request\.values\[")?(\w+)(?:"\])? = ')
+
+
+class Choice(NamedTuple):
+    """A condition that asks for a gateway, and where its nodes stand among those of its block."""
+
+    row: int
+    first: int
+    behind: int
+    none_free: Nodes
+    goes_on: bool  # whether the nodes behind it are run as well where none is free
 
 
 def with_choices(statements: list[Statement]) -> list[Statement]:
@@ -97,3 +127,67 @@ def remark_on(scope: Scope, value: Expression) -> None:
     """Say of a choice whose result is looked at in another way what becomes of it."""
     if isinstance(value, Call) and value.name in CHOICES:
         scope.remark(f"{text_of(value)}: {ANSWERS_503}", CALLS)
+
+
+def with_fallback(nodes: Nodes, none_free: Nodes) -> Nodes:
+    """The block for a gateway, left at each relay that finds none; nothing if it does not relay."""
+    for at, node in enumerate(nodes):
+        rest = nodes[at + 1 :]
+        if isinstance(node, Line) and node.text.startswith(_RELAY):
+            return [*nodes[: at + 1], Fork(Code("way.tried", BOOL), rest, none_free)]
+        if isinstance(node, Line) and _CHOSEN.match(node.text):
+            break  # what follows is for other gateways
+        if isinstance(node, Fork) and _RELAY in flat([node]):
+            ways = [way if ends(way) else [*way, *rest] for way in (node.then, node.other)]
+            then, other = (with_fallback(way, none_free) for way in ways)
+            if then or other:
+                return [*nodes[:at], replace(node, then=then or ways[0], other=other or ways[1])]
+    return []
+
+
+def remark_on_order(scope: Scope, choice: Choice, is_left: bool) -> None:
+    """Up to its relay all is done as if a gateway were free; `is_left`: the script may go on."""
+    nodes = scope.nodes[choice.first :]
+    if "relay_to(" not in flat(nodes):
+        return
+    before = takewhile(lambda line: "relay_to(" not in line, lines_in(nodes))
+    done = [line for line in before if not is_log(line) and not _is_for_relay(line)]
+    fallback = [*choice.none_free, *(scope.nodes[choice.behind :] if choice.goes_on else [])]
+    names = {found[1] for line in done if (found := _SET.match(line))}
+    only_refuses = (
+        not (choice.goes_on and is_left)
+        and "return" not in leaves(fallback)
+        and not asks_with_effect(fallback)
+        and all(map(_only_tells, lines_in(fallback)))
+        and names.isdisjoint(re.findall(r"\w+", flat(fallback)))
+    )
+    if done and not only_refuses:
+        scope.account.mark(choice.row, choice.row, DECIDE, TOO_EARLY, CALLS)
+    elif not _always_relays(nodes, choice.none_free):
+        cost = COMFORT if only_refuses else CALLS
+        scope.account.mark(choice.row, choice.row, DECIDE, NOT_ASKED, cost)
+
+
+def _always_relays(nodes: Nodes, none_free: Nodes) -> bool:
+    """Whether each way comes to a relay to gateways, or ends as it would without one."""
+    if ends(none_free) and nodes[: len(none_free)] == none_free:
+        return True
+    for at, node in enumerate(nodes):
+        if isinstance(node, Line) and "relay_to(" in node.text:
+            return True
+        if isinstance(node, Fork) and (leaves([node]) or "relay_to(" in flat([node])):
+            ways = ([*way, *nodes[at + 1 :]] for way in (node.then, node.other))
+            return all(_always_relays(way, none_free) for way in ways)
+        if leaves([node]):
+            break
+    return False
+
+
+def _only_tells(line: str) -> bool:
+    """Whether a line answers, ends without an answer, or writes to the log."""
+    return is_log(line) or line.startswith(("request.reply(", "request.drop("))
+
+
+def _is_for_relay(line: str) -> bool:
+    found = _SET.match(line)
+    return found is not None and found[1] in ("gateways", "needed", "on_failure")

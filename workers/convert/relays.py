@@ -206,7 +206,6 @@ def _awaited(scope: Scope, text: str, name: str) -> None:
     if not is_armed and name == "outcome":
         scope.line(text)
         return
-    scope.function.has_relayed = name == "way"
     if not is_armed and not unplaced and not scope.function.follows:
         scope.line(f"await {text}")
         return

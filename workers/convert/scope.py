@@ -131,7 +131,6 @@ class Function:
     unplaced: Nodes | None = None  # what is done when no gateway is free
     refusal: list[Statement] = field(default_factory=list)  # the same, if no relay knows of it
     follows: bool = False  # the script goes on if relay_to() finds no gateway
-    has_relayed: bool = False
     inlined: list[str] = field(default_factory=list)
     # What it tells the next pass.
     keeps: dict[str, Kept] = field(default_factory=dict)

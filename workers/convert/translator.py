@@ -8,14 +8,20 @@ from typing import Final, NamedTuple
 
 from workers.convert.assignments import as_result, assign
 from workers.convert.called_routes import ANCHOR, call_route
-from workers.convert.choices import ANSWERS_503, remark_on, with_choices
+from workers.convert.choices import (
+    ANSWERS_503,
+    Choice,
+    remark_on,
+    remark_on_order,
+    with_choices,
+    with_fallback,
+)
 from workers.convert.code import (
     ADDED,
     ANY,
     BOOL,
     FALSE,
     INT,
-    NEGATED,
     TRUE,
     UNFOUND,
     Code,
@@ -120,6 +126,7 @@ class Translator(Scope):
     """Makes a function of a route, as a tree of lines."""
 
     loop: Breaks | None = None  # around the statement at hand: without one, `break` ends the route
+    choices: list[Choice]  # in the block at hand
 
     # -- routes -------------------------------------------------------------------------------
 
@@ -127,7 +134,7 @@ class Translator(Scope):
         """One route as a tree of lines."""
         context = HANDLED.get(key.partition("[")[0], REQUEST)
         self.path = before.copy() if before else beginning(acted=context != REQUEST)
-        self.function, self.results = Function(key, context), {}
+        self.function, self.results, self.choices = Function(key, context), {}, []
         if key in self.settled and not self.asked.get(key):
             return self._settled(key, block)
         self.settled_next.pop(key, None)  # somebody has come to ask what it returns
@@ -237,7 +244,9 @@ class Translator(Scope):
 
     def block(self, statements: list[Statement]) -> Nodes:
         """Statements one after another, as far as they are reached."""
-        outer, self.nodes = self.nodes, []
+        outer, self.nodes, self.choices = (self.nodes, self.choices), [], []
+        is_main = self.function.name == "route[]" and statements is self.blocks["route", ""].body
+        unplaced = self.function.unplaced
         statements = with_choices(statements)
         for at, statement in enumerate(statements):
             self.above, self.rest = statements[:at], statements[at + 1 :]
@@ -246,7 +255,11 @@ class Translator(Scope):
                 self.account.mark(rest[0].first, rest[-1].last, IDLE, "is never reached")
                 break
             self.statement(statement)
-        made, self.nodes = self.nodes, outer
+        for choice in self.choices:
+            remark_on_order(self, choice, not is_main and False in self.path.acted)
+        if "gateways" not in self.path.where | self.returning.where:  # its choices are over
+            self.function.unplaced = unplaced
+        made, (self.nodes, self.choices) = self.nodes, outer
         return made
 
     def statement(self, statement: Statement) -> None:
@@ -523,27 +536,49 @@ class Translator(Scope):
         before, function.unplaced = function.unplaced, None
         assigned = set(function.assigned)
         none_free, after_none = neat(self.block(refused)), self.path
-        if not found and "gateways" in after_none.where:  # others are chosen: below it goes on
-            none_free += from_relay(neat(self.block(below)))
+        inner = function.unplaced
         self.path, function.unplaced, function.assigned = chosen, before, set(assigned)
-        if not found:  # whoever relays below says what is done if none is free
-            function.unplaced, function.refusal = none_free, refused
-            return
-        outer = function.unplaced, function.follows, function.has_relayed
-        function.unplaced, function.follows, function.has_relayed = None, True, False
-        self.nodes += neat(self.block(found))
-        has_relayed, function.assigned = function.has_relayed, assigned
-        function.unplaced, function.follows, function.has_relayed = outer
-        if has_relayed:
-            untried = Code("not way.tried", BOOL, NEGATED)
-            self.nodes += [Fork(untried, none_free, [])] if self.path and none_free else none_free
+        made = self._for_gateway(found)
+        function.assigned = set(assigned)
+        placed = with_fallback(made, none_free)
+        is_open = "gateways" in self.path.where
+        if is_open and "gateways" in after_none.where:  # others are chosen: below it goes on
+            path, self.path, function.unplaced = self.path, after_none.copy(), inner
+            none_free = [*none_free, *from_relay(neat(self.block(below)))]
+            self.path, function.unplaced, function.assigned = path, before, assigned
+        at = len(self.nodes)
+        self.nodes += placed or made
+        if found or not after_none:
+            goes_on = bool(placed) and False in after_none.acted
+            self.choices.append(Choice(statement.first, at, len(self.nodes), none_free, goes_on))
+        if placed:
             self.path = self.path.joined(after_none)
+            if is_open and ((refused and not after_none) or "gateways" in after_none.where):
+                self._leave_to_relay(none_free, refused)
         elif refused or self.path:
-            function.unplaced, function.refusal = none_free, refused
+            self._leave_to_relay(none_free, refused)
         else:  # `if (ds_select_dst(...)) return;`: what stands below is for when none is free
             self.path = start
-            function.unplaced, function.refusal = neat(self.block(below)), below
+            self._leave_to_relay(neat(self.block(below)), below)
             self.path = Path({})
+
+    def _for_gateway(self, statements: list[Statement]) -> Nodes:
+        """The block for a free gateway; each relay in it keeps whether there was one."""
+        function = self.function
+        outer, function.unplaced, function.follows = (
+            (function.unplaced, function.follows),
+            None,
+            True,
+        )
+        made = neat(self.block(statements))
+        function.unplaced, function.follows = outer
+        return made
+
+    def _leave_to_relay(self, none_free: Nodes, refused: list[Statement]) -> None:
+        """Whoever relays below says what is done if none is free, and can say only one thing."""
+        if flat(self.function.unplaced or []) not in ("", flat(none_free)):
+            self._unrefused()
+        self.function.unplaced, self.function.refusal = none_free, refused
 
     def _unrefused(self) -> None:
         """What is done when no gateway is free, where another route relays."""
@@ -669,10 +704,7 @@ class Translator(Scope):
                 self.line("reply.drop()")
         else:
             self._silence(self.nodes, self.path.acted)
-        if self.function.follows and self.function.has_relayed:
-            self.nodes.append(Fork(Code("way.tried"), [Leave("exit")], []))
-        else:
-            self.nodes.append(Leave("exit"))
+        self.nodes.append(Leave("exit"))
         self.path = Path({})
 
     def _is_for_a_branch(self) -> bool:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.convert.test_conversion import ROUTE
-from tests.unit.convert.test_same_effect import call, kit_of
+from tests.unit.convert.test_conversion import ROUTE, made_of
+from tests.unit.convert.test_same_effect import GATEWAY, call, kit_of
+from workers.convert.choices import NOT_ASKED, TOO_EARLY
 
 
 def test_an_answer_whose_status_is_a_variable_may_be_followed_by_another(tmp_path):
@@ -25,3 +26,86 @@ def test_a_route_that_returns_zero_ends_the_script(tmp_path, zero):
     kit = kit_of(tmp_path, text)
     goes_on = ["404" in str(kit.request("MESSAGE", f"sip:{n}@127.0.0.1")) for n in (1, 2, 3)]
     assert goes_on == [False, "$" in zero, True]
+
+
+# -- what is done where no gateway is free --------------------------------------------------------
+
+CHOSEN = "if (ds_select_dst(1, 4)) "
+NONE = 'send_reply(480, "None");'
+SENT, REFUSED = "192.0.2.7:5060 INVITE", "480 None"
+FULL = {"dispatcher:1": {"members": {}}}
+
+
+@pytest.mark.parametrize(
+    ("text", "with_gateway", "without"),  # what becomes of calls to 1 and to 2
+    [
+        (f'{CHOSEN} {{ if ($rU == "1") t_relay(); }} else {NONE} send_reply(404);', "404", "404"),
+        (
+            f'{CHOSEN} {{ if ($rU == "1") {{ t_relay(); exit; }} send_reply(403); exit; }} {NONE}',
+            "403",
+            "403",
+        ),
+        (
+            f'{CHOSEN} {{ if ($rU == "1") {{ t_relay(); exit; }} }} else {{ {NONE} exit; }}'
+            " t_relay();",
+            SENT,
+            REFUSED,
+        ),
+        (f"route(A); exit; }} route[A] {{ {CHOSEN} {{ t_relay(); return; }} {NONE}", SENT, REFUSED),
+        (
+            f'{CHOSEN} {{ t_on_failure("F"); t_relay(); exit; }} {NONE} }}'
+            ' failure_route[F] { t_reply(486, "Failed");',
+            SENT,
+            REFUSED,
+        ),
+        (
+            f'if (ds_select_dst(2, 4)) xlog("2"); else if (!ds_select_dst(1, 4)) {{ {NONE} exit; }}'
+            " t_relay();",
+            SENT,
+            REFUSED,
+        ),
+        (
+            f'if ($rU == "1") {{ if (!ds_select_dst(1, 4)) {{ {NONE} exit; }} t_relay(); exit; }}'
+            " ds_select_dst(1, 4); t_relay();",
+            SENT,
+            "404",  # of the core, for a set without gateways
+        ),
+    ],
+)
+def test_a_call_gets_its_gateway_or_what_the_script_has_for_none(
+    tmp_path, text, with_gateway, without
+):
+    sets = {"dispatcher:1": GATEWAY, "dispatcher:2": {"members": {}}}
+    for given, wanted in ({}, (SENT, with_gateway)), (FULL, (REFUSED, without)):
+        kit = kit_of(tmp_path, ROUTE.format(text), gateways=sets | given)
+        for user, each in zip("12", wanted, strict=True):
+            assert each in call(kit, f"sip:{user}@127.0.0.1")
+
+
+ELSEWHERE, RELAY = 'forward("192.0.2.9"); exit;', "t_relay(); exit;"
+EARLY = [(TOO_EARLY, "calls")]
+
+
+@pytest.mark.parametrize(
+    ("text", "told"),
+    [
+        (f"{CHOSEN} {{ strip(1); {RELAY} }} {ELSEWHERE}", EARLY),
+        (f"{CHOSEN} {{ strip(1); {RELAY} }} else {{ {ELSEWHERE} }}", EARLY),
+        (f"{CHOSEN} strip(1); else {{ {ELSEWHERE} }} {RELAY}", EARLY),
+        (f"{CHOSEN} strip(1); else ds_select_dst(2, 4); {RELAY}", EARLY),
+        (f"if (!ds_select_dst(1, 4)) {{ {ELSEWHERE} }} strip(1); {RELAY}", EARLY),
+        (f"if ($sp == 1) {{ {CHOSEN} {{ strip(1); {RELAY} }} }} {ELSEWHERE}", EARLY),
+        (f"{CHOSEN} {{ strip(1); {RELAY} }} if ($sp == 1) return; {NONE}", []),
+        (f"route(A); {ELSEWHERE} }} route[A] {{ {CHOSEN} {{ strip(1); {RELAY} }} return;", EARLY),
+        (f'{CHOSEN} {{ $var(a) = "1"; {RELAY} }} send_reply(480, "$var(a)");', EARLY),
+        (f'{CHOSEN} {{ strip(1); {RELAY} }} xlog("none"); {NONE}', []),
+        (f'{CHOSEN} {{ xlog("one"); t_relay(); strip(1); exit; }} {ELSEWHERE}', []),
+        (f"if (!ds_select_dst(1, 4)) ds_select_dst(2, 4); strip(1); {RELAY}", []),
+        (f"{CHOSEN} {{ if ($sp == 1) exit; {RELAY} }} {NONE}", [(NOT_ASKED, "comfort")]),
+        (f"{CHOSEN} {{ if ($sp == 1) t_relay(); exit; }} {ELSEWHERE}", [(NOT_ASKED, "calls")]),
+        (f"{CHOSEN} {{ if ($sp == 1) {{ {RELAY} }} {RELAY} }} {NONE}", []),
+    ],
+)
+def test_the_report_says_what_is_done_before_a_gateway_is_known_to_be_free(tmp_path, text, told):
+    entries = (each.entry for each in made_of(tmp_path, ROUTE.format(text)).told)
+    assert [(each.text, each.cost) for each in entries if each.verdict == "to decide"] == told
