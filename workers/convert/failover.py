@@ -8,6 +8,7 @@ from functools import cache
 from operator import eq, ge, gt, le, lt, ne
 from typing import Final
 
+from workers.convert.arguments import first, plain
 from workers.convert.grammar import (
     Binary,
     Call,
@@ -23,15 +24,21 @@ from workers.convert.grammar import (
 )
 from workers.convert.scope import Scope
 from workers.convert.switches import as_conditions
+from workers.convert.variables import posix
 from workers.convert.words import words
 
 TRY_NEXT: Final = {408, 500, 502, 503, 504}  # what relay_to() does unless told otherwise
 
 
 @cache
-def statuses_of(pattern: str) -> tuple[int, ...]:
-    """The answers that a regular expression means."""
-    found = re.compile(pattern)
+def statuses_of(pattern: str) -> tuple[int, ...] | None:
+    """The answers that a regular expression means; None if it has a variable, or is none."""
+    if re.search(r"\$\(?[A-Za-z]", pattern):
+        return None
+    try:
+        found = re.compile(posix(pattern))
+    except re.error:
+        return None
     return tuple(each for each in range(100, 700) if found.search(str(each)))
 
 
@@ -49,25 +56,25 @@ _SIGNS: Final[dict[str, Callable[[int, int], bool]]] = {
 }
 
 
-def holds(test: Expression, status: int) -> bool | None:
+def holds(scope: Scope, test: Expression, status: int) -> bool | None:
     """Whether a condition holds after this answer; None: it asks for something else."""
     if isinstance(test, Unary) and test.sign == "!":
-        inner = holds(test.value, status)
+        inner = holds(scope, test.value, status)
         return None if inner is None else not inner
     if isinstance(test, Binary) and test.sign in ("&&", "||"):
-        one, other = holds(test.left, status), holds(test.right, status)
+        one, other = holds(scope, test.left, status), holds(scope, test.right, status)
         decides = test.sign == "||"
         if decides in (one, other):
             return decides
         return None if None in (one, other) else not decides
     if isinstance(test, Binary) and test.sign in _SIGNS and text_of(test.left) == "$T_reply_code":
-        said = text_of(test.right).strip("\"'")
+        said = plain(scope, test.right)
         return _SIGNS[test.sign](status, int(said)) if said.isdecimal() else None
     if not isinstance(test, Call):
         return None
     if test.name == "t_check_status":
-        pattern = text_of(test.arguments[0]).strip("\"'")
-        return status in statuses_of(pattern)
+        meant = statuses_of(first(scope, test))
+        return None if meant is None else status in meant
     if test.name in ("t_branch_timeout", "t_any_timeout"):
         return status == 408
     if test.name in ("t_branch_replied", "t_any_replied"):
@@ -81,7 +88,7 @@ def tries_next(
     """Whether the next gateway is taken after this answer; None: the end is not reached either."""
     for each in statements:
         asked = each.test if isinstance(each, If | While) else getattr(each, "value", None)
-        holding = holds(asked, status) if asked else False
+        holding = holds(scope, asked, status) if asked else False
         if asked and holding is not False and _asks_for_next(scope, asked, status, depth):
             return True
         if isinstance(each, Jump):

@@ -59,7 +59,7 @@ def matched(scope: Scope, left: Code, right: Expression) -> Code:
     except re.error:
         return scope.missing(f"=~ {text}", "Python's `re` does not read this pattern")
     if left.text.endswith(".status"):
-        return status_in(left.text, text)
+        return status_in(scope, left.text, text)
     flags = ", re.I" if re.search("[A-Za-z]", re.sub(r"\\.|\[[^]]*\]", "", text)) else ""
     if re.search(r"\[[^]]*[A-Za-z]", text):
         flags = ", re.I"
@@ -75,9 +75,11 @@ def matched(scope: Scope, left: Code, right: Expression) -> Code:
     return Code(f"re.search({raw(text)}, {value.text}{flags})", BOOL)
 
 
-def status_in(name: str, pattern: str) -> Code:
+def status_in(scope: Scope, name: str, pattern: str) -> Code:
     """Which answers a pattern means, said in numbers."""
     found = statuses_of(pattern)
+    if found is None:
+        return scope.missing(pattern, "which answers does this pattern mean?")
     runs: list[list[int]] = []
     for each in found:
         if runs and runs[-1][-1] == each - 1:

@@ -257,7 +257,7 @@ def check_status(scope: Scope, call: Call) -> Code:
     if owner is None:
         return scope.missing(text_of(call), "the outcome of relay()", CALLS)
     if call.name == "t_check_status":
-        return status_in(f"{owner}.status", first(scope, call))
+        return status_in(scope, f"{owner}.status", first(scope, call))
     if owner == "reply":
         return TRUE if call.name in ("t_any_replied", "t_branch_replied") else FALSE
     if call.name in ("t_branch_timeout", "t_any_timeout", "t_local_replied"):
