@@ -1,4 +1,4 @@
-"""Single lines of scripts, and what `sipherd convert` makes of each: lines.txt.
+"""Single lines of scripts, and what `sipherd convert` makes of each: lines.txt, routes.txt.
 
 Behind each line stands what becomes of it before `t_relay()`, and of that. What is to be decided
 (!) and settings come first; `end` is the end of the script, `refuse` an error, and ¶ a new line.
@@ -17,7 +17,8 @@ import pytest
 from tests.recorded import recorded, sections
 from tests.unit.convert.test_pieces import WIDTH, said
 
-LINES = Path(__file__).parent / "lines.txt"
+FILES = [Path(__file__).parent / name for name in ("lines.txt", "routes.txt")]
+SECTIONS = [pytest.param(path, *each, id=each[0]) for path in FILES for each in sections(path)]
 SHORT = (
     (r"   <- .*|  +#.*|x\.cfg:\d+ ", ""),
     (r'\[storage\] urls = \["sqlite:///sipherd.db"\].*\n', ""),
@@ -59,8 +60,8 @@ def becomes(folder: Path, title: str, line: str) -> str:
     return "; ".join(rows)
 
 
-@pytest.mark.parametrize(("title", "text"), sections(LINES), ids=dict(sections(LINES)))
-def test_a_line_becomes_what_was_read(title, text, tmp_path, request):
+@pytest.mark.parametrize(("path", "title", "text"), SECTIONS)
+def test_a_line_becomes_what_was_read(path, title, text, tmp_path, request):
     lines = [re.split(" +=>(?: |$)", row)[0] for row in text.replace("\n    ", " ").split("\n")]
     rows = (f"{line}{BECOMES}{becomes(tmp_path, title, line)}" for line in lines)
     found = "\n".join(
@@ -68,4 +69,4 @@ def test_a_line_becomes_what_was_read(title, text, tmp_path, request):
         for row in rows
         for part in wrap(row, WIDTH, subsequent_indent="    ", break_on_hyphens=False)
     )
-    assert found == recorded(request, LINES, title, text, found)
+    assert found == recorded(request, path, title, text, found)
