@@ -14,9 +14,11 @@ import orjson
 import pytest
 
 from proxy.limits import counters, measures
+from proxy.limits.algorithms import FEEDBACK
 from proxy.registrar.binding import decode
 from tests.unit.workers.test_live_settings import with_one
 from workers.child import Child
+from workers.clocks import monotonic_ms
 from workers.control import process as control
 from workers.control.commands import Commands
 from workers.control.commands.command import CommandError, CommandGroup, at_once, invoke
@@ -27,6 +29,7 @@ from workers.control.statistics import private_memory
 from workers.settings.file import load
 from workers.settings.node import MetricSettings
 from workers.settings.value_types import parse_endpoint
+from workers.timekeeper.load import LoadGauge
 from workers.wakeups import Readers
 
 ADD = {"table_name": "location", "aor": "alice@example.com", "contact": "sip:a@192.0.2.1:5070"}
@@ -70,7 +73,11 @@ def test_without_domains_users_are_those_of_the_first_address(child, host):
         (int, True, 1),
         (bool, "yes ", True),
         (bool, "N", False),
+        (int | None, 0, 0),
         (str, 1.5, "1.5"),
+        (str, 0, "0"),
+        (str, None, ""),
+        (str | int, True, "True"),
         (str | None, "a b", "a b"),
         (list[str], "1.5, 2", ["1.5", "2"]),
         (list[str] | None, ["a", 5], ["a", "5"]),
@@ -94,6 +101,14 @@ def test_what_is_no_number(given):
 
     with pytest.raises(CommandError, match="Invalid params: value must be a number"):
         invoke(example, {"value": given})
+
+
+def test_the_drop_rate_is_that_of_the_strictest_pipe_in_percent(commands, child):
+    for name, limit in ((b"calm", 90), (b"strict", 50)):
+        child.tables.pipes.check(name, limit, FEEDBACK, monotonic_ms())
+    for _ in range(2):
+        LoadGauge(child).feed_back(0.6, monotonic_ms())
+    assert commands.call("rl_list", ["calm"])["drop_rate"] == 5.0
 
 
 def test_all_statistics_are_numbers(commands):

@@ -10,6 +10,7 @@ import pytest
 from proxy.constants import INTERNAL_LISTENER
 from proxy.dialog import layout as at
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
+from proxy.dialog.dialog import Dialog
 from proxy.dialog.joint import End, Plan, leave_open
 from proxy.dialog.record import key_of, units_of
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
@@ -52,11 +53,12 @@ class Desk:
         state: DialogState = DialogState.CONFIRMED,
         owner: int = 7,
         tag: bytes = b"",
+        ago_ms: int = 5,
     ) -> None:
         record = DialogRecord(key_of(b"call-" + name, tag or b"tag-" + name), 7, 16, number, state)
         record.owner, record.timeout_at, record.due = owner, ANSWERED + 60, 2**31
-        record.created_ms, record.answered_ms = ANSWERED * 1_000 - 5, ANSWERED * 1_000
-        record.from_uri, record.to_uri = b"sip:%b@example.com" % name, b"sip:bob@example.com"
+        record.created_ms, record.answered_ms = ANSWERED * 1_000 - ago_ms, ANSWERED * 1_000
+        record.from_uri, record.to_uri = b"sip:%b@example.com" % name, b"sip:%d@b.example" % number
         record.callees = [Leg(b"bob", b"sip:b@192.0.2.2", state=state)]
         assert self.table.commit(record.key, 0, encode(record), 2**31, units_of(state))
 
@@ -89,13 +91,13 @@ def desk(child: Child) -> Desk:
 
 
 def test_dlg_end_dlg_notes_it_and_tells_the_worker(desk):
-    asked = {"dialog_id": "call-anna", "extra_hdrs": "Reason: Q.850\\r\\n"}
+    asked = {"dialog_id": "call-anna", "extra_hdrs": "X: y\\r\\nReason: Q.850\\r\\n"}
     assert desk.ask("dlg_end_dlg", **asked) == "OK"
     record = desk.record(b"anna")
     assert record.flags & at.END_WANTED
     assert record.end_reason == EndReason.MI_TERMINATION
     assert abs(record.due - time.time()) < 60  # should the worker not hear it
-    assert record.variables == {b"end_headers": b"Reason: Q.850\r\n"}
+    assert record.variables == {b"end_headers": b"X: y\r\nReason: Q.850\r\n"}
     assert desk.internal_messages() == [bytes([InternalMessage.DIALOG]) + record.key]
 
 
@@ -104,15 +106,35 @@ def joined(record: DialogRecord, here: End, there: End) -> bool:
     return True
 
 
+def join(desk: Desk, *names: bytes, as_caller: bool = False) -> list[Dialog]:
+    """The callers of two calls talk to each other, or with `as_caller` their callees."""
+    tracker = tracker_of(desk.child, HybridClock(7))
+    assert tracker is not None
+    calls = [tracker.open(desk.record(name).key) for name in names]
+    ends = [End(call.key, call.did, b"bob", as_caller) for call in calls]
+    for call, here, there in zip(calls, ends, reversed(ends), strict=True):
+        assert call.change(partial(joined, here=here, there=there))
+    return calls
+
+
+def test_a_session_is_named_after_its_older_call_and_ends_with_either(desk):
+    desk.add(b"dora", 4, ago_ms=9)  # before Anna, though it has the higher number
+    anna, dora = join(desk, b"anna", b"dora", as_caller=True)
+    assert dora.set_variable(b"scenario", b"desk")
+    (shown,) = desk.ask("b2b_list")["Tuples"]
+    assert (shown["id"], shown["key"], shown["scenario"]) == (4, "7.10.4", "desk")
+    assert [(each["from_uri"], each["to_uri"]) for each in shown["CLIENTS"]] == [
+        ("sip:dora@example.com", "sip:4@b.example"),
+        ("sip:anna@example.com", "sip:1@b.example"),
+    ]
+    anna.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    assert desk.ask("b2b_list") == {"Tuples": []}
+
+
 @pytest.mark.parametrize(("flag", "leaves"), [(None, b"ben"), (0, b"ben"), (1, b"anna")])
 @pytest.mark.parametrize("named", ["anna", "ben", "anna;tag-anna;bob", "ben;tag-ben;bob"])
 def test_of_two_joined_calls_who_was_there_first_is_the_first(desk, named, flag, leaves):
-    tracker = tracker_of(desk.child, HybridClock(7))
-    assert tracker is not None
-    calls = [tracker.open(desk.record(name).key) for name in (b"anna", b"ben")]
-    ends = [End(call.key, call.did, b"bob", False) for call in calls]
-    for call, here, there in zip(calls, ends, reversed(ends), strict=True):
-        assert call.change(partial(joined, here=here, there=there))
+    join(desk, b"anna", b"ben")
     (shown,) = desk.ask("b2b_list")["Tuples"]
     anna, ben = "call-anna;tag-anna;bob", "call-ben;tag-ben;bob"
     sides = [(each["key"], each["peer"], each["type"]) for each in shown["BRIDGE_ENTITIES"]]
@@ -143,6 +165,7 @@ def test_a_call_that_rings_is_ended_by_the_node_that_has_its_invite(desk, state,
     assert desk.ask("dlg_end_dlg", dialog_id="call-dora") == "OK"
     record = desk.record(b"dora")
     assert record.flags & at.END_WANTED
+    assert abs(record.due - time.time()) < 60
     assert (record.owner, record.version > 0) == (owner if stays else 7, True)
     assert desk.internal_messages() == [bytes([InternalMessage.DIALOG]) + record.key] * (not stays)
 
@@ -151,7 +174,10 @@ def test_of_calls_under_one_name_the_first_is_meant(desk):
     desk.add(b"anna", 9, tag=b"of a transfer")
     desk.add(b"zoe", 8, tag=b"of a transfer")
     desk.add(b"zoe", 7)
-    for name in ("anna", "zoe"):
+    desk.add(b"dora", 5, DialogState.EARLY, tag=b"of a transfer")
+    desk.add(b"dora", 6, ago_ms=9)
+    assert desk.ask("dlg_list", callid="call-dora")["Dialog"]["state"] == DialogState.EARLY
+    for name in ("anna", "zoe", "dora"):
         assert desk.ask("dlg_end_dlg", dialog_id=f"call-{name}") == "OK"
         assert desk.record(name.encode()).flags & at.END_WANTED
 
@@ -171,14 +197,17 @@ def test_who_is_moved_makes_an_offer_if_the_file_says_so(child, renegotiates):
     given = {"dialog_id": "call-anna", "new_uri": "sip:d@example.com", "prov_media_uri": music}
     assert desk.ask("b2b_bridge", **given) == "OK"
     plan = Plan.decode(desk.record(b"anna").plan)
-    assert (plan.asks, plan.music) == (int(renegotiates), music.encode())
-    parties = {"entity1": "a,sip:a@example.com", "entity2": "b,sip:b@example.com, Ben"}
+    assert (plan.asks, plan.music, plan.command) == (renegotiates, music.encode(), b"b2b_bridge")
+    parties = {"entity1": "a,sip:a@example.com,Doe, Ann", "entity2": "b,sip:b@example.com, Ben"}
     assert desk.ask("b2b_trigger_scenario", scenario_id="desk", **parties) == "OK"
     (call,) = (each for each in desk.ask("dlg_list")["Dialogs"] if "b2b" in each["callid"])
     key = key_of(call["callid"].encode(), call["caller_tag"].encode())
     plan = Plan.decode((record := decode(key, desk.table.snapshot(key)[0])).plan)
     assert (plan.asks, plan.silent, abs(record.due - time.time()) < 60) == (renegotiates, 1, True)
+    assert b'\r\nMax-Forwards: 70\r\nFrom: "Doe, Ann" <sip:b@example.com>;tag=' in plan.refer
+    assert b"\r\nContact: <sip:b@example.com>\r\n" in plan.refer
     then = Plan.decode(plan.then)
+    assert (plan.command, then.command, then.left) == (*[b"b2b_trigger_scenario"] * 2, 1)
     assert b'To: "Ben" <sip:a@example.com>' in then.refer, "whom he sees as his caller"
     assert then.new != key, "each has a call of his own"
 
@@ -234,3 +263,14 @@ def test_what_has_no_room_in_a_call_is_refused_and_changes_nothing(desk):
     headers = {"dialog_id": "call-anna", "extra_hdrs": f"X: {long}"}
     assert desk.refused("dlg_end_dlg", **headers) == (-32_602, "No room for the headers")
     assert (desk.record(b"anna").flags & at.END_WANTED, desk.internal_messages()) == (0, [])
+
+
+def test_without_gateways_there_is_no_profile_of_them(desk):
+    assert desk.ask("list_all_profiles") == {"Profiles": [{"name": "all", "has value": False}]}
+
+
+def test_a_call_is_listed_before_anybody_has_answered_and_whatever_its_bytes(desk):
+    record = DialogRecord(key_of(b"call-\xff", b"a"), 7, 16, 4, DialogState.UNCONFIRMED)
+    assert desk.table.commit(record.key, 0, encode(record), 2**31, 0)
+    shown = desk.ask("dlg_list", callid="call-\\xff")["Dialog"]
+    assert (shown["callee_cseq"], shown["CALLEES"]) == ("0", [])

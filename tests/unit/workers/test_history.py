@@ -72,6 +72,40 @@ def test_an_expired_phone_explains_why_it_was_not_reached(child, keeper):
     assert second.endswith("no phone is registered, nor was one lately")
 
 
+def test_a_phone_is_gone_since_it_has_left_whatever_was_refused_later(child, keeper):
+    missed = CALL._replace(code=404, refuser=refusers.NO_PHONE)
+    gone = Event(EventKind.EXPIRED, (NOW - 600) * 1_000, BOB)
+    keeper.keep(gone)
+    keeper.keep(Event(EventKind.REFUSED, (NOW - 300) * 1_000, BOB, code=403, refuser=b"policy"))
+    keeper.keep(missed)
+    assert told(child, "4930111")[0].endswith(f"registered since {clock(NOW - 600)}")
+    (phone,) = Commands(child).call("phone_list", [])["Phones"]
+    assert (phone["state"], phone["since"]) == ("gone", clock(NOW - 600))
+
+
+def test_a_phone_that_is_away_is_listed_by_what_it_has_done_last(child, keeper):
+    for ago, kind in ((900, EventKind.REFUSED), (600, EventKind.EXPIRED), (300, EventKind.REFUSED)):
+        event = Event(kind, (NOW - ago) * 1_000, b"Bob@example.com", refuser=refusers.PASSWORD)
+        keeper.keep(event)
+        (phone,) = Commands(child).call("phone_list", ["bob"])["Phones"]
+        state = "gone" if kind == EventKind.EXPIRED else "wrong password"
+        assert (phone["state"], phone["since"]) == (state, clock(NOW - ago))
+
+
+def test_a_number_that_is_known_as_it_is_written_means_no_other(child, keeper):
+    names = ("555100@a.example", "4930555100@a.example", "+4930555100@b.example", "4940555100@c")
+    for number, name in enumerate(names):
+        keeper.keep(CALL._replace(who=name.encode(), call_id=b"%d@x" % number))
+    keeper.keep(CALL._replace(who=b"4930777200@a.example"))
+
+    def found(about: str) -> tuple[int, int]:
+        answer = Commands(child).call("history", [about])
+        return len(answer["events"]), len(answer.get("perhaps", []))
+
+    asked = ("555100", "030 555100", "030 777200", "040 777200")
+    assert [found(each) for each in asked] == [(1, 0), (0, 2), (1, 0), (0, 0)]
+
+
 def test_who_has_unregistered_does_not_run_out_as_well():
     phones = [Binding(b"sip:%d@192.0.2.1" % number) for number in range(3)]
     for phone, expires in zip(phones, (NOW, NOW, NOW + 1), strict=True):
@@ -265,6 +299,7 @@ def test_without_hours_there_is_none(child):
     assert not path.exists()
     with pytest.raises(CommandError, match="history_hours is 0"):
         told(child, "4930111")
+    assert Commands(child).call("phone_list", [])["Phones"] == []
 
 
 @pytest.mark.parametrize("host", [b"203.0.113.8", b"2001:db8::8"])

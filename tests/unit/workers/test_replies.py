@@ -140,6 +140,7 @@ INSERT INTO registrant (registrar, aor, binding_URI, forced_socket, cluster_shta
 INSERT INTO load_balancer (group_id, dst_uri, resources) VALUES (4, 'sip:192.0.2.5', 'a=3;b=2');
 INSERT INTO dr_gateways (gwid, address) VALUES ('a', '192.0.2.1');
 INSERT INTO dr_carriers (carrierid, gwlist, attrs) VALUES ('cheap', 'a', 'c=1');
+INSERT INTO dr_carriers (carrierid, gwlist, state) VALUES ('dear', 'a', 1);
 INSERT INTO dr_rules (groupid, prefix, gwlist, attrs)
     VALUES ('0', '49', '#cheap,a', 'r=1'), ('0', '1', 'a', '');
 """
@@ -251,21 +252,23 @@ def make_gateways(child: Child) -> None:
     """Calls went to north, south is down, west is new; and pipes that hold some back."""
     table, pipes, now_ms = child.tables.gateways, child.tables.pipes, 10**9
     north, south, west = (table.claim(name, 1) for name in (b"north", b"south", b"west"))
-    counts = {"TRIED": 40, "ANSWERED": 39, "RANG": 2, "RING_MS": 2_500, "UNHEARD": 5, "FULL": 6}
+    counts = {"TRIED": 40, "ANSWERED": 39, "RANG": 3, "RING_MS": 2_600, "UNHEARD": 5, "FULL": 6}
     for column, number in (counts | {"TOO_FAST": 7, "OTHER_CODES": 8}).items():
         table.add(north, getattr(gateway_table, column), number)
-    table.add_code(north, 486)
+    for code in (503, 486, 404):
+        table.add_code(north, code)
+    table.put_time(south, gateway_table.RESTS_UNTIL, NOW * 1_000 + 12_500)
     for row, down in ((south, True), (west, True), (west, False)):
-        health.switch(table, row, down, b"no answer" * down, (NOW - 50) * 1_000)
+        health.switch(table, row, down, b"no answer" if down else b"200", (NOW - 50) * 1_000)
     table.put(south, gateway_table.REGISTRATION, REGISTERED)
     for column, at in (("REGISTERED_AT", NOW - 9), ("REGISTERED_UNTIL", NOW + 291)):
         table.put_time(south, getattr(gateway_table, column), at)
-    for _ in range(3):
-        pipes.check(b"trunk1", 10, SBT, now_ms)
+    for ago_ms in (200, 0, 0):
+        pipes.check(b"trunk1", 10, SBT, now_ms - ago_ms)
         pipes.check(b"calls", 5, TAILDROP, now_ms)
     for node in (3, 2):
         pipe_view.accept(pipes, b"trunk1", node, 1, 2 * node, now_ms)
-    for host in ("192.0.2.66", "2001:db8::1"):
+    for host in ("192.0.2.66", "2001:db8::1", "192.0.2.7", "192.0.2.200"):
         assert bans_of(child).ban(host, 60)
 
 
@@ -285,7 +288,7 @@ def make_users(child: Child) -> None:
         commit_bindings(child.tables.location, name + b"@example.com", 0, contacts)
     tables = child.tables.access
     answers = AnswerCache(tables.answers, ttl=100, negative_ttl=10, stale_seconds=1_000)
-    record = subscriber.pack((None, ha1s_of(b"alice", b"example.com", b"x")[1], None))
+    record = subscriber.pack((None, *ha1s_of(b"alice", b"example.com", b"x")[1:]))
     answers.keep(b"sexample.com\0alice", FOUND, record, NOW - 5)
     answers.keep(b"aexample.com\0sales", FOUND, b"alice\0example.com", NOW)
     for key in (b"sexample.com\0nobody", b"aexample.com\0nobody"):
@@ -362,7 +365,7 @@ def make_past(child: Child) -> None:
 
 
 class Clusterer:
-    """Does what it is ordered, unless it is about node 9."""
+    """Does what it is ordered, unless it is about node 9, or to forget itself."""
 
     def __init__(self, page: SharedPage) -> None:
         self.page = page
@@ -379,6 +382,8 @@ class Clusterer:
             f"{InternalMessage(message[0]).name} {order['name']} {order['arguments']}"
         )
         refusal = "Node not found" if 9 in order["arguments"].values() else ""
+        if order["arguments"] == {"cluster": 1, "node": 7}:
+            refusal = "This node cannot remove itself"
         self.answer({str(order["number"]): refusal})
         return True
 
