@@ -47,6 +47,12 @@ def row_of(office: Office) -> str:
     return " | ".join(said)
 
 
+def assert_branches_differ(received: list[Message]) -> None:
+    """Each names one request (RFC 3261 §8.1.1.7)."""
+    asked = {(one.branch, one.method, one.cseq, one.to_tag) for one in received if one.is_request}
+    assert len(asked) == len({each[:2] for each in asked})
+
+
 @pytest.fixture(autouse=True)
 def _is_as_recorded(request):
     Office.last = None
@@ -54,6 +60,8 @@ def _is_as_recorded(request):
     office, Office.last = Office.last, None
     if office is None:
         return
+    for phone in office.phones.values():
+        assert_branches_differ(phone.received)
     case = getattr(request.node, "callspec", None)
     words = [request.path.stem, request.node.originalname, *(case.indices.values() if case else ())]
     name, row = " ".join(map(str, words)).replace("test_", ""), row_of(office)

@@ -10,6 +10,17 @@ from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit, credentials
 
 OUTSIDE = "sip:4930123@198.51.100.7"
+FOLLOWS = """
+async def on_request(request):
+    call = await request.transfer() if request.method == "REFER" else request
+    if call.method == "REGISTER":
+        call.save()
+    elif call.in_dialog:
+        call.relay()
+    else:
+        call.record_route()
+        await call.follow(await call.relay(call.lookup()))
+"""
 
 
 class Call:
@@ -133,3 +144,22 @@ def test_a_call_that_is_over_is_not_transferred():
     call.kit.answer(bye, 200)
     (answer,) = call.refer("sip:carol@example.com", 10, by_callee=True)
     assert answer.message.status == 481
+
+
+def test_the_policy_decides_anew_where_the_new_party_forwards_to(tmp_path):
+    (tmp_path / "routing.py").write_text(FOLLOWS)
+    kit = PolicyKit(tmp_path / "routing.py", profiles=[])
+    for number, name in enumerate(("bob", "carol", "dave"), 2):
+        kit.register(f"sip:{name}@example.com", f"sip:{name}@192.0.2.{number}:5060")
+    *_, invite = kit.request("INVITE", "sip:bob@example.com")
+    (answer,) = kit.answer(invite, 200)
+    kit.follow_up(answer, "ACK")
+    alice = Telephone("alice", address("192.0.2.1:5060"))
+    alice.enter_dialog(answer.message, caller=True)
+    refer = alice.in_dialog("REFER", headers="Refer-To: <sip:carol@example.com>", cseq="9")
+    kit.receive(refer, source=alice.address)
+    (called,) = kit.advance(0)
+    carol = Telephone("carol", called.to)
+    carol.received.append(called.message)
+    moved = carol.reply(302, "INVITE", contact="sip:dave@example.com")
+    assert kit.receive(moved, source=carol.address)[-1].line == "INVITE sip:dave@192.0.2.4:5060"

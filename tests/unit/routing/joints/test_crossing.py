@@ -2,9 +2,9 @@
 
 import pytest
 
-from proxy.sip.message import parse
-from tests.unit.routing.joints.test_lamps import Phone
-from tests.unit.routing.joints.test_offering import THIRD, Moving, described
+from proxy.sip.message import Message, parse
+from tests.unit.routing.joints.test_lamps import SDP, Phone
+from tests.unit.routing.joints.test_offering import ASKS, CARRIER, THIRD, Moving, described
 from tests.unit.routing.joints.test_resuming import Telling
 
 
@@ -55,10 +55,39 @@ class Consulted(Answering):
         line, third = Phone("102", "192.0.2.2:5062"), self.third
         self.line = self.phones["line"] = line
         here = {"contact": self.second.contact, "call_id": "consultation"}
-        self.call(line, third, described(5002), THIRD, **here)
-        call = line.final_response()
+        call = self.consult(**here)
         tags = f"to-tag%3D{call.to_tag.decode()}%3Bfrom-tag%3D{call.from_tag.decode()}"
         super().refer(f"{third.contact}?Replaces={call.call_id.decode()}%3B{tags}")
+
+    def consult(self, **options: str) -> Message:
+        """Make that call; its answer."""
+        self.call(self.line, self.third, described(5002), THIRD, **options)
+        return self.line.final_response()
+
+
+class Called(Consulted):
+    """It is the new party that has called him there."""
+
+    def consult(self, **options: str) -> Message:
+        third, line, contact = self.third, self.line, options.pop("contact")
+        self.send(third, third.request("INVITE", line.contact, headers=SDP, body=THIRD, cseq="50"))
+        self.send(line, line.reply(200, "INVITE", SDP, contact=contact, body=described(5002)))
+        self.send(third, third.ack(third.final_response()))
+        return third.final_response()
+
+
+def test_a_new_party_that_has_called_gets_its_answer_under_its_own_numbers(tmp_path):
+    office = Called(tmp_path, policy=ASKS)
+    office.answer(office.third, THIRD)
+    office.answer(office.carrier, CARRIER)
+    asked, ack = (office.third.last(method) for method in ("INVITE", "ACK"))
+    assert (ack.cseq, ack.body.decode()) == (asked.cseq, CARRIER)
+
+
+def test_who_transfers_hears_that_the_new_party_says_nothing(tmp_path):
+    office = Consulted(tmp_path)
+    office.hand_out(office.world.wait(32))
+    assert b" 408 " in office.second.last("NOTIFY").body
 
 
 def test_who_was_asked_for_an_offer_gets_its_ack_from_the_next_worker(tmp_path):

@@ -260,3 +260,44 @@ def test_who_waits_is_told_the_address_that_he_has_called(tmp_path):
     phone = DeskPhone("49301234567", "198.51.100.7:5060")
     invite = phone.request("INVITE", "sip:701@example.com", headers=SDP, body=CARRIER)
     assert b"c=IN IP4 198.51.100.1\r\n" in world.deliver(invite, phone.at, 1)[-1].message.body
+
+
+def test_each_description_that_who_waits_gets_has_a_later_version(tmp_path):
+    """RFC 3264 §8."""
+    office = Office(tmp_path, "101", policy=POLICY)
+    phone = office.phones["101"]
+    office.send(phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
+    office.send(phone, phone.ack(first := phone.final_response()))
+    office.send(phone, phone.in_dialog("INVITE", headers=SDP, body=described(5000, "8")))
+    versions = [int(each.body.split()[3]) for each in (first, phone.final_response())]
+    assert versions[1] == versions[0] + 1
+
+
+def test_he_waits_with_the_media_server_that_has_answered(tmp_path):
+    office = Office(tmp_path, "101", "102", policy=with_registrar(parks_with_music))
+    first, second = office.phones.values()
+    media = office.phones["moh"] = DeskPhone("moh", "192.0.2.9:5060")
+    office.send(first, first.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
+    office.send(media, media.reply(180, "INVITE", tag="rings"))
+    office.send(second, second.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
+    assert second.final_response().status == 486
+
+
+def test_a_policy_parks_new_calls_and_transfers_those_that_are_up(tmp_path):
+    """For a day at most."""
+    refused = []
+
+    async def policy(request) -> None:
+        try:
+            if request.method == "REFER":
+                await request.transfer()
+            else:
+                request.park(b"701", seconds=int(request.uri.user or 1))
+        except ValueError:
+            refused.append(request.method)
+
+    office = Office(tmp_path, "101", policy=with_registrar(policy))
+    phone = office.phones["101"]
+    for method, seconds in (("REFER", 1), ("MESSAGE", 1), ("INVITE", 86_401), ("INVITE", 86_400)):
+        office.send(phone, phone.request(method, f"sip:{seconds}@example.com"))
+    assert (refused, phone.final_response().status) == (["REFER", "MESSAGE", "INVITE"], 200)

@@ -166,6 +166,39 @@ def test_of_two_media_servers_the_second_is_let_go(tmp_path, offer, first):
     assert late == [ack, ("BYE", b""), ack]
 
 
+def test_a_media_server_is_let_go_that_answers_while_he_is_moved(tmp_path):
+    office = Waiting(tmp_path)
+    office.answer(office.carrier, status=488)
+    office.answer(office.third, THIRD)
+    office.answer(office.media, MUSIC)
+    assert office.news(office.media)[-2:] == ["ACK", "BYE"]
+    assert office.carrier.last("INVITE").body.decode() == THIRD
+
+
+def test_who_moves_in_his_offer_gets_one_ack_there(tmp_path):
+    office = Waiting(tmp_path)
+    carrier, there = office.carrier, "sip:elsewhere@198.51.100.7:5060"
+    office.answer(carrier, status=491)
+    office.turn(2)
+    office.send(carrier, carrier.reply(200, "INVITE", SDP, contact=there, body=CARRIER))
+    office.answer(office.media, MUSIC)
+    acks = [(one.request_uri, one.body) for one in carrier.received if one.method == "ACK"]
+    assert acks[1:] == [(there.encode(), MUSIC.encode())]
+
+
+def test_who_hangs_up_leaves_nobody_waiting(tmp_path):
+    """Neither the media server nor a new party that has yet to agree."""
+    office = Waiting(tmp_path)
+    carrier = office.carrier
+    office.answer(carrier, described(4000, "0 8 9"))
+    office.answer(office.media, MUSIC)
+    office.answer(office.third, THIRD)
+    office.answer(carrier, described(4002))
+    assert office.news(office.third)[-1] == "INVITE"
+    office.send(carrier, carrier.in_dialog("BYE"))
+    assert [office.news(phone)[-1] for phone in (office.media, office.third)] == ["BYE"] * 2
+
+
 def test_a_media_server_whose_offer_he_refuses_has_an_answer(tmp_path):
     office = Waiting(tmp_path)
     office.answer(office.carrier, status=488)
@@ -348,3 +381,16 @@ def test_the_second_phone_of_the_first_party_hangs_up_for_itself_alone(tmp_path)
     assert office.send(first, first.in_dialog("BYE"))[-1].status == 200
     office.answer(second, THIRD)
     assert (first.last("ACK").to_tag, first.last("ACK").body.decode()) == (b"101", THIRD)
+
+
+def test_a_media_server_sees_as_much_of_who_waits_as_his_callee(tmp_path):
+    async def hiding(request) -> None:
+        if request.method == "INVITE" and not request.in_dialog:
+            request.hide(user=True)
+        await plays_music_to_an_offer(request)
+
+    office = Moving(tmp_path, policy=with_registrar(hiding))
+    media = office.phones["moh"] = DeskPhone("moh", "192.0.2.9:5060")
+    office.answer(office.carrier, CARRIER)
+    (contact,) = media.last("INVITE").named(b"Contact")
+    assert contact.startswith(b"<sip:49301234567@192.0.2.100")

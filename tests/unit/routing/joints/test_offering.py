@@ -134,6 +134,7 @@ def test_who_is_on_hold_is_offered_as_if_he_were_not(tmp_path):
     [
         described(0),
         described(4000, host="0.0.0.0"),
+        described(4000) + "m=video 4002 RTP/AVP 34\r\nc=IN IP4 0.0.0.0\r\n",
         described(4000, more="a=ice-ufrag:x"),
         described(4000, more="a=crypto:1"),
         "",
@@ -355,6 +356,7 @@ def test_on_hold_every_line_is_where_it_belongs():
     audio, video = b"m=audio 1 RTP/AVP 0\r\nc=IN IP4 1.1.1.1\r\n", b"m=video 0 RTP/AVP 34"
     held = on_hold(audio + b"a=sendrecv\r\na=ptime:20\r\n" + video)
     assert held == audio + b"a=inactive\r\na=ptime:20\r\n" + video + b"\r\na=inactive"
+    assert on_hold((audio + b"a=sendonly\r\n") * 2) == (audio + b"a=inactive\r\n") * 2
 
 
 def test_only_another_place_is_one():
@@ -384,3 +386,31 @@ def test_who_is_moved_makes_no_offer_or_gives_no_answer(tmp_path, policy, status
     assert b" 488 " in office.second.last("NOTIFY").body
     office.send(office.carrier, office.carrier.in_dialog("INFO"))
     assert office.news(office.second)[-1] == "INFO"
+
+
+def test_an_offer_that_nobody_takes_has_the_same_answer_each_time(tmp_path):
+    office = Moving(tmp_path, "")
+    third = office.third
+    office.answer(third, THIRD)
+    answer = third.sent_before("200")
+    office.answer(office.carrier, status=488)
+    office.send(third, third.reply(200, "BYE"))
+    office.world.wait(28)
+    office.send(third, answer), office.turn()
+    acks = [each.body for each in third.received if each.method == "ACK"]
+    assert acks == [on_hold(THIRD.encode())] * 2
+
+
+def test_a_new_party_that_waits_for_its_ack_has_made_no_way_for_its_offer(tmp_path):
+    office = Moving(tmp_path, "")
+    office.answer(office.third, THIRD)
+    office.answer(office.carrier, status=491)
+    assert office.send(office.third, office.third.in_dialog("UPDATE"))[-1].status == 491
+
+
+def test_the_way_is_not_free_any_more_once_our_offer_is_repeated(tmp_path):
+    office = Moving(tmp_path)
+    office.answer(office.third, THIRD)
+    office.answer(office.carrier, status=491)
+    office.turn(2)
+    assert office.send(office.third, office.third.in_dialog("UPDATE"))[-1].status == 491

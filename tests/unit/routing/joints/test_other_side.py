@@ -6,7 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from proxy.dialog.joint import CALLING, End, Plan, keep_plan, leave_open
+from proxy.dialog.record import find_leg
+from proxy.routing.joints.other_side import OtherSide
 from tests.scenarios.telephone import Telephone
+from tests.unit.routing.joints.test_accepting import Call
 from workers.testing.policy_kit import PolicyKit, address
 
 POLICY = """
@@ -45,10 +49,31 @@ def test_a_phone_takes_what_it_has_registered_for(tmp_path: Path, called, method
     uri = "sip:bob@example.com" if called == BOB else "sip:+4930@example.com"
     for sent in kit.receive(alice.request("INVITE", uri), source=ALICE):
         bob.received += [sent.message] if sent.message.is_request else []
-    for sent in kit.receive(bob.reply(200, "INVITE"), source=called):
+    for sent in kit.receive(
+        bob.reply(200, "INVITE", contact=bob.contact + ";line=2"), source=called
+    ):
         alice.received.append(sent.message)
     kit.receive(alice.ack(alice.final_response()), source=ALICE)
     answers = [kit.receive(alice.in_dialog("REFER"), source=ALICE)[-1].message.status]
     if called == BOB:  # and the other way
         answers.append(kit.receive(bob.in_dialog("REFER"), source=BOB)[-1].message.status)
     assert set(answers) == {200 if takes else 405}
+
+
+@pytest.mark.parametrize(
+    ("change", "takes"),
+    [
+        (lambda record: None, True),
+        (lambda record: setattr(record, "from_uri", b"sip:nobody@example.com"), False),
+        (lambda record: keep_plan(record, Plan(CALLING)), False),
+        (lambda record: leave_open(record, End(record.key, b"", b"", True)), False),
+    ],
+)
+def test_no_phone_is_left_a_transfer_in_a_call_where_we_have_begun_one(change, takes) -> None:
+    call = Call()
+    call.kit.register("sip:alice@example.com", call.alice.contact)
+    world, (record,) = call.kit.world, call.records()
+    dialog = world.joints.open(record.key)
+    assert dialog.change(lambda record: not change(record))
+    dialog.leg, dialog.from_caller = find_leg(dialog.payload, record.callees[0].tag), False
+    assert OtherSide(world.worker, dialog).takes("REFER") == takes

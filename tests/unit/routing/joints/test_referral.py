@@ -1,4 +1,4 @@
-"""Whom a REFER means, and whom the new party sees."""
+"""Whom a REFER means, whom the new party sees, and where a side is that answers."""
 
 import pytest
 
@@ -6,6 +6,7 @@ from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.joint import End
 from proxy.registrar.domains import Domains
 from proxy.routing.joints.referral import Wish, moved_name, wish_in
+from proxy.routing.joints.reinvite import retarget
 from proxy.sip.message import Message, parse
 from tests.unit.routing.bench import request
 
@@ -24,7 +25,7 @@ def refer(*targets: str, to: bytes = b"<sip:bob@example.com>") -> Message:
     [
         (["<sip:carol@else.example>"], Wish(b"sip:carol@else.example")),
         (
-            ["<sip:carol@else.example;user=phone;Method=INVITE>"],
+            ["<sip:carol@else.example;user=phone;Method=invite>"],
             Wish(b"sip:carol@else.example;user=phone"),
         ),
         (["<sip:123@192.0.2.1:5062>"], Wish(b"sip:123@example.com")),
@@ -66,3 +67,25 @@ def test_as_whom_the_new_party_sees_him(is_caller, to, name):
     record.mangled_from_uri = b"sip:anonymous@example.com"
     record.callees = [Leg(b"b")]
     assert moved_name(refer(to=to), record, End(record.key, b"", b"b", is_caller)) == name
+
+
+PUBLIC, PRIVATE, OTHER = b"sip:b@93.184.216.1", b"sip:b@10.0.0.1", b"sip:b@10.0.0.2"
+
+
+@pytest.mark.parametrize(
+    ("side", "said", "is_followed"),
+    [
+        (Leg(b"b", contact=PRIVATE), PUBLIC, True),
+        (Leg(b"b", contact=PRIVATE), OTHER, True),
+        (Leg(b"b", contact=PUBLIC), PRIVATE, False),  # a policy may have mended the first one
+        (Leg(b"b", contact=PUBLIC, routes=b"<sip:edge.example;lr>"), PRIVATE, True),
+        (Leg(b"b", contact=PUBLIC), PUBLIC, False),
+        (Leg(b"b", contact=PUBLIC), b"", False),
+        (Leg(b"b", contact=PUBLIC), b"nonsense", False),
+    ],
+)
+def test_a_side_is_followed_to_where_it_can_be_reached(side, said, is_followed):
+    record, before = DialogRecord(b"x\0a", callees=[side]), side.contact
+    assert not retarget(record, End(record.key, b"", b"unknown", True), OTHER)
+    assert retarget(record, End(record.key, b"", b"b", False), said) == is_followed
+    assert side.contact == (said if is_followed else before)

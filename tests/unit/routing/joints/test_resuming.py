@@ -107,7 +107,7 @@ def test_nobody_pays_whose_name_was_only_claimed():
 @pytest.mark.parametrize("is_caller", [True, False])
 @pytest.mark.parametrize("other", [b"sip:49@carrier.example", b"sip:example.com"])
 def test_without_passwords_the_user_of_ours_in_a_call_pays(is_caller, other):
-    names = (b"sip:b%6fb@example.com", other)[:: 1 if is_caller else -1]
+    names = (b"sip:b%6fb@192.0.2.100", other)[:: 1 if is_caller else -1]
     record = DialogRecord(b"c\0a", from_uri=names[0], to_uri=names[1], callees=[Leg(b"b")])
     ours = End(record.key, b"", b"b", is_caller)
     found = resuming.payer(PolicyKit().world.worker, [(record, ours.other), (record, ours)])
@@ -198,7 +198,7 @@ def test_who_is_called_first_may_let_it_ring():
 def test_of_two_parties_the_one_that_is_ours_pays(first):
     kit = Call().kit
     joints = kit.world.joints
-    both = Party(first, b""), Party(b"sip:c%61rol@example.com", b"")
+    both = Party(first, b""), Party(b"sip:c%61rol@192.0.2.100", b"")
     dialog = begin_call(joints.tracker, *both, {}, (b"one", b"two"))
     joints.own.look(dialog.key)
     called = ["198.51.100.9:5060 INVITE sip:0900@198.51.100.9"]
@@ -224,6 +224,8 @@ def test_nobody_else_is_called_if_the_first_party_does_not_take_it(status, heard
     assert joints.open(dialog.key).record().state == DialogState.DELETED
     assert not joints.open(dialog.key).record().plan
     assert not joints.transfers
+    again = kit.answer(invite, status) + kit.advance(0)
+    assert [each.message.method for each in again] == ["ACK"]
     kit.advance(10)
     assert status == 200 or kit.world.left()[0] == servers, "our own INVITE has had its ACK"
 
@@ -260,3 +262,31 @@ def test_workers_that_die_of_calling_the_first_party_give_it_up(rings_s):
         kit.advance(rings_s)
         kit.world.start_worker()
     assert called == [True] * 3 + [rings_s > 0] * 2
+
+
+def test_the_next_worker_makes_the_call_as_it_was_asked_for(tmp_path):
+    """By the same listener, for the same user; and he is not told that it has ceased to ring."""
+    seen = []
+
+    async def policy(request) -> None:
+        call = await request.transfer() if request.method == "REFER" else request
+        if call is not request:
+            seen.append((call.listener, call.message.via.port, call.transferred_by.aor))
+        await record_all(call)
+
+    flow, listeners = Flow(tmp_path), ("192.0.2.100:5060", "192.0.2.100:5070")
+    settings = DialogSettings(enabled=True, capacity=99)
+    flow._world = World(tmp_path, with_registrar(policy), listeners=listeners, dialogs=settings)
+    flow.run(
+        ["registered alice 192.0.2.1:5060", f"registered bob 192.0.2.2:5060 to={listeners[1]}"]
+    )
+    flow.run([f"registered carol 192.0.2.3:5060 to={listeners[1]}"])
+    flow.run(['invite alice bob to="<sip:b%6fb@192.0.2.100>"', "reply bob 200", "ack alice"])
+    flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@192.0.2.2>"', "wait 0"])
+    flow.run(["reply carol 180", "wait 0", "forget", "wait 3", "sweep", "wait 0"])
+    assert seen == [(1, 5070, b"bob@example.com")] * 2
+    assert flow.phones["bob"].last("NOTIFY").body == b"SIP/2.0 180 Answer\r\n"
+    said = 'headers="Content-Type: application/sdp" body=media'
+    flow.run([f"reply carol 200 {said}", "wait 0"])
+    ack = "carol <- ACK sip:carol@192.0.2.3:5060 [vias 1, mf 70] from 192.0.2.100:5070"
+    assert ack in flow.run([f"reply alice 200 {said}"])

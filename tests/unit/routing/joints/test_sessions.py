@@ -5,7 +5,7 @@ import pytest
 from proxy.routing.joints.consulting import on_hold
 from tests.scenarios import policies
 from tests.unit.routing.joints.test_lamps import SDP
-from tests.unit.routing.joints.test_mixtures import SAID, Mixture
+from tests.unit.routing.joints.test_mixtures import SAID, Mixture, elsewhere
 from tests.unit.routing.joints.test_offering import CARRIER, THIRD
 
 TIMER = "Supported: timer|Session-Expires: 90;refresher=uas"
@@ -103,3 +103,13 @@ def test_a_media_server_waits_for_the_answer_to_a_refresh(tmp_path):
     assert office.carrier.last("INVITE").body.decode() == SAID["102"]
     office.react("carrier")
     assert office.carrier.last("INVITE").body.decode() == SAID["moh"]
+
+
+def test_the_next_worker_repeats_the_invite_whatever_was_said_since(tmp_path):
+    office = Timed(tmp_path, policies.cancels)
+    carrier, called = office.carrier, office.third.last("INVITE")
+    office.send(carrier, carrier.in_dialog("INVITE", headers=SDP, body=elsewhere("carrier")))
+    office.react("102")
+    office.world.start_worker()
+    office.look()
+    assert {one.body for one in office.third.received if one.is_request} == {called.body}
