@@ -34,6 +34,7 @@ from proxy.dialog.joint import (
     confirm,
     count_from,
     heard,
+    is_there,
     joint_in,
     keep_plan,
     last_sent,
@@ -487,6 +488,8 @@ class Transfer(Timed):
         def leave(record: DialogRecord, plan: Plan) -> bool:
             if plan.left and not record.joined:
                 leave_open(record, plan.leaver(record.key))
+            elif plan.left and is_there(record, bool(plan.is_caller)):  # who waits is elsewhere
+                let_go(record, plan.tag, self.worker.wall_ms)
             left[:] = [plan] if plan.left else []
             return True
 

@@ -6,9 +6,9 @@ import pytest
 
 from proxy.dialog.call_detail import call_detail
 from proxy.dialog.decoded import decode
-from proxy.dialog.joint import CALLING, FAILED, JOINED, plan_in
+from proxy.dialog.joint import CALLING, FAILED, JOINED, JOINING, plan_in
 from proxy.dialog.states import DialogEvent, EndReason
-from tests.scenarios.policies import transfers, watched, with_registrar
+from tests.scenarios.policies import tells_the_result, transfers, watched, with_registrar
 from tests.unit.routing.joints.test_deaths import carried
 from tests.unit.routing.joints.test_lamps import SDP
 from tests.unit.routing.joints.test_offering import CARRIER, THIRD, Moving, described
@@ -171,3 +171,66 @@ def test_of_late_answers_in_a_joined_call_a_2xx_to_a_reinvite_gets_its_ack(tmp_p
     assert office.repeat(carrier, moved) == ["ACK"]
     assert carrier.last("ACK").cseq == carrier.last("INVITE").cseq
     assert office.world.dialog_table.gauges() == (0, 2)
+
+
+def test_a_refer_that_is_repeated_after_a_death_revives_no_subscription(tmp_path):
+    office = Moving(tmp_path)
+    second, refer = office.second, office.second.sent_before("REFER")
+    second.status = 0
+    office.answer(office.third, status=486)
+    last = second.last("NOTIFY").data
+    office.world.start_worker()
+    answer, *told = office.send(second, refer)
+    assert (answer.status, [each.data for each in told]) == (202, [last])
+
+
+def test_the_next_worker_repeats_the_bye_to_who_has_transferred(tmp_path):
+    office = Moving(tmp_path)
+    office.answer(office.third, THIRD)
+    office.answer(office.carrier, CARRIER)
+    office.world.start_worker()
+    office.world.joints.own.look(carried(office))
+    office.turn()
+    assert len({each.data for each in office.second.received if each.method == "BYE"}) == 1
+
+
+@pytest.mark.parametrize("ends", [0, 1])
+def test_nobody_is_joined_with_a_call_that_has_ended_as_the_worker_died(tmp_path, ends):
+    """Who is in the other one is not left alone."""
+    office = Moving(tmp_path)
+    office.answer(office.third, THIRD)
+    joints, key = office.world.joints, carried(office)
+    assert joints.transfer(key).note(step=JOINING)
+    ended = joints.open((key, plan_in(joints.open(key).payload).new)[ends])
+    assert ended.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    office.world.start_worker()
+    office.world.joints.transfer(key).connect_both()
+    office.turn()
+    assert b" 487 " in office.second.last("NOTIFY").body
+    assert ends or office.news(office.third)[-1] == "BYE"
+
+
+@pytest.mark.parametrize("status", [200, 486])
+def test_who_transfers_him_on_and_hangs_up_gets_no_bye(tmp_path, status):
+    """If nobody comes, the call ends in which he waits."""
+    office, call = joined(tmp_path)
+    third = office.third
+    office.send(third, third.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
+    office.send(third, third.in_dialog("BYE"))
+    office.turn(1)
+    office.answer(office.phones["101"], described(7000, host="192.0.2.1"), status)
+    if status == 200:
+        office.answer(office.carrier, CARRIER)
+    assert "BYE" not in office.news(third)
+    assert ("BYE" in office.news(office.carrier)) == (status != 200)
+    (leg,) = office.world.joints.open(call.key).record().callees
+    assert leg.ended_ms > leg.answered_ms
+
+
+def test_who_wants_the_result_alone_hears_from_the_next_worker_that_it_goes_on(tmp_path):
+    """The first NOTIFY may have died with the last one (RFC 6665 §4.2.1.2)."""
+    office = Moving(tmp_path, policy=with_registrar(tells_the_result))
+    first = office.second.last("NOTIFY")
+    office.world.start_worker()
+    _, told = office.send(office.second, office.second.sent_before("REFER"))
+    assert told.data == first.data
