@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import time
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
+from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
 from dateutil import rrule
 
-from workers.recurrence import parse
+from workers.recurrence import Recurrences, parse
 
 BERLIN = "Europe/Berlin|"
 OFFICE = "20260105T080000|20260105T180000||WEEKLY|||MO"
@@ -47,7 +49,8 @@ def changes(text: str) -> str:
         ("20260601T000000|20260602T000000", "01.00 02.00"),  # once
         ("20260105T000000|20260602T060000Z", "01.00 02.08"),  # from winter to summer
         ("20260605T120000|99991231T235959Z", "05.12"),
-        ("20260601T000000|20260603T000000|6H", "01.00 01.06"),
+        ("20260601T000000|20260603T000000|6H", "01.00 01.06"),  # the duration counts
+        ("20260601T000000|20260603T000000|6H|WEEKLY", "01.00 01.06 08.00 08.06"),
         ("20260605T120000", "05.12"),
         ("20260605", "05.00"),
         ("|20260602T000000", "01.00 02.00"),
@@ -152,6 +155,8 @@ def test_the_clock_of_this_machine_holds_in_summer_and_winter(month, monkeypatch
         ("Europe/Nowhere|20260101T000000", "no time zone"),
         ("/Europe/Berlin|20260101T000000", "no time zone"),
         ("tomorrow", "no time zone"),
+        ("x" * 256, "no time zone"),
+        ("20260101T000000||||20270101T000000", "no freq"),
         ("20260101T000000|x", "is no time"),
         ("20260101T000000||x", "is no duration"),
         ("20260101T000000|||HOURLY", "is no frequency"),
@@ -201,3 +206,14 @@ def test_a_day_that_never_comes_is_not_searched_for(text, monkeypatch):
 @pytest.mark.parametrize("frequency", ["DAILY", "WEEKLY", "MONTHLY", "YEARLY"])
 def test_a_day_that_comes_once_in_28_years(frequency):
     assert parse(f"UTC|20260101T000000||1H|{frequency}|||MO|29|||2")(LEAP_MONDAY)
+
+
+def test_a_new_book_of_routes_has_times_of_its_own():
+    source: Any = SimpleNamespace(error=print)
+    keeper = Recurrences(source)
+    for text, wanted in (("UTC|20440229", True), ("UTC|20440301", False)):
+        holds = {0: not wanted}
+        source.book = SimpleNamespace(holds=holds.get, set_holds=holds.__setitem__)
+        source.read = {"times": [text]}
+        keeper.look(source, int(LEAP_MONDAY.timestamp()))
+        assert holds == {0: wanted}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import resource
 import ssl
 import subprocess
 import time
@@ -26,7 +28,11 @@ def pki(tmp_path_factory: pytest.TempPathFactory) -> Path:
     root = certificate(folder, "Root", stem="root")
     for name, by, extension in (
         ("middle", root, "basicConstraints=CA:TRUE"),
-        ("leaf", (folder / "middle.crt", folder / "middle.key"), "subjectAltName=DNS:sip.test"),
+        (
+            "leaf",
+            (folder / "middle.crt", folder / "middle.key"),
+            "subjectAltName=DNS:SIP.test,IP:::1",
+        ),
     ):
         made, key = folder / f"{name}.crt", folder / f"{name}.key"
         (folder / "extension").write_text(extension)
@@ -58,7 +64,7 @@ def test_forms_of_a_certificate(pki: Path, tmp_path: Path) -> None:
         plain.replace(b"\n", b"\\n"),
         openssl("x509", "-text", given=plain),
         openssl("x509", "-trustout", "-addtrust", "serverAuth", given=plain),
-        openssl("x509", "-outform", "der", given=plain),
+        openssl("x509", "-outform", "der", given=plain) + b"\n",
     ):
         (tmp_path / "some.crt").write_bytes(data)
         found = load(tmp_path / "some.crt", pki / "leaf.key")
@@ -68,14 +74,17 @@ def test_forms_of_a_certificate(pki: Path, tmp_path: Path) -> None:
 
 def test_forms_of_a_key(pki: Path, tmp_path: Path) -> None:
     plain = (pki / "leaf.key").read_bytes()
+    descriptors = len(os.listdir("/proc/self/fd"))
     for data in (
         b"\xef\xbb\xbf" + plain,
+        openssl("pkcs8", "-topk8", "-passout", "pass:secret", given=plain) + plain,
         openssl("ec", given=plain),
         openssl("ec", "-outform", "der", given=plain),
         openssl("pkcs8", "-topk8", "-nocrypt", "-outform", "der", given=plain),
     ):
         (tmp_path / "some.key").write_bytes(data)
         assert load(pki / "leaf.crt", tmp_path / "some.key").days_left == 29
+    assert len(os.listdir("/proc/self/fd")) <= descriptors
 
 
 @pytest.mark.parametrize("order", ["root middle stray leaf", "leaf stray leaf root middle"])
@@ -105,6 +114,22 @@ def test_an_old_certificate_is_shown_by_its_common_name(
     client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
     assert found.facts[0].names == names
     assert shake_hands(found.server, client).getpeercert(True) == der(tmp_path / "some.crt")
+    assert found.servers == [found.server, found.by_name["sip.test"]]
+
+
+def test_we_call_with_the_first_certificate_and_the_ciphers_of_the_file(pki: Path) -> None:
+    cipher = "ECDHE-ECDSA-AES128-GCM-SHA256"
+    first, more = (
+        {"certificate": pki / f"{name}.crt", "key": pki / f"{name}.key"}
+        for name in ("root", "leaf")
+    )
+    given = {"more": [more], "client_ca": pki / "root.crt", "verify_servers": False}
+    made = Certificates(TlsSettings.model_validate({**first, **given, "ciphers": cipher}))
+    for context in (*made.servers, made.client):
+        older = [each["name"] for each in context.get_ciphers() if each["protocol"] != "TLSv1.3"]
+        assert older == [cipher]
+    made.client.maximum_version = ssl.TLSVersion.TLSv1_2  # where a client hears of a refusal
+    shake_hands(made.servers[0], made.client)  # nobody vouches for the other
 
 
 def test_what_is_something_else(pki: Path, tmp_path: Path) -> None:
@@ -114,11 +139,11 @@ def test_what_is_something_else(pki: Path, tmp_path: Path) -> None:
     bundle = openssl("pkcs12", "-export", "-in", crt, "-inkey", key, "-passout", "pass:x")
     signed = openssl("crl2pkcs7", "-nocrl", "-certfile", crt)
     for data, reason in (
-        (b"", "is empty"),
+        (b" \n", "is empty"),
         (b"hello", "is no certificate in PEM form"),
         (crt.read_bytes()[:300], "is cut short"),
         (crt.read_bytes() + crt.read_bytes()[:300], "is cut short"),
-        (crt.read_bytes().replace(b"M", b"*"), "is damaged within its CERTIFICATE"),
+        (crt.read_bytes().replace(b"M", b"*M"), "is damaged within its CERTIFICATE"),
         (request, "is a request for a certificate"),
         (openssl("req", "-outform", "der", given=request), "is a request for a certificate"),
         (bundle, "is a PKCS#12 bundle"),
@@ -130,7 +155,8 @@ def test_what_is_something_else(pki: Path, tmp_path: Path) -> None:
         with pytest.raises(CertificateError, match=reason):
             load(tmp_path / "some", key)
     for data, reason in (
-        (openssl(*locked), "has a password"),
+        (openssl(*locked), "some has a password"),
+        (openssl(*locked) + (pki / "root.key").read_bytes(), "some has a password"),
         (openssl(*locked, "-outform", "der"), "has a password"),
         (openssl("ec", "-aes128", "-passout", "pass:secret", "-in", key), "has a password"),
         (crt.read_bytes(), "is no private key"),
@@ -174,6 +200,10 @@ def test_when_it_holds(pki: Path, tmp_path: Path) -> None:
     old = load(tmp_path / "old.crt", pki / "leaf.key")
     assert [" ended on " in each for each in old.remarks(time.time())] == [True]
     found = load(pki / "leaf.crt", pki / "leaf.key")
+    assert " ended on " in next(found.remarks(found.facts[0].ends_at))
+    more = [{"certificate": tmp_path / "old.crt", "key": pki / "leaf.key"}]
+    both = {**more[0], "certificate": pki / "leaf.crt", "more": more}
+    assert Certificates(TlsSettings.model_validate(both)).days_left == 0
     now = time.time()
     for days, said in ((0, ""), (20, " ends on "), (31, " ended on "), (-1, " holds from ")):
         remarks = list(found.remarks(now + days * DAY_S))
@@ -191,6 +221,7 @@ def test_when_it_holds(pki: Path, tmp_path: Path) -> None:
         ("chrome-extension://abcdefghijklmnop", "chrome-extension://abcdefghijklmnop"),
         ("file://", "file://"),
         ("null", "null"),
+        ("ws://localhost:80", "http://localhost"),
         ("https://phone.example.com/", "https://phone.example.com"),
         ("https://phone.example.com/sip?a", "https://phone.example.com"),
         (" phone.example.com", "https://phone.example.com"),
@@ -221,3 +252,9 @@ def test_what_would_never_match_is_for_check_to_say(origin, said):
     assert settings.origins[0] == origin
     (mistake,) = settings.mistakes
     assert said in mistake
+
+
+@pytest.mark.parametrize(("files", "usual"), [(1_024, 100), (4_096, 3_096), (1 << 20, 100_000)])
+def test_connections_are_as_many_as_there_may_be_open_files(files, usual, monkeypatch):
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (256, files))
+    assert StreamSettings().connections == usual

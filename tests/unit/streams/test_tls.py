@@ -232,9 +232,11 @@ def test_a_browser_that_does_not_wait_for_its_upgrade(settings: TlsSettings) -> 
 
 
 def test_tickets_where_they_save_work(settings: TlsSettings, folder: Path) -> None:
-    path, key = certificate(folder, "old.test", "rsa")
-    for shown, tickets in ((settings, 0), (TlsSettings(certificate=path, key=key), 1)):
-        context = Certificates(shown).server
+    """Not where ECDSA stands for one of the same names."""
+    path, key = certificate(folder, "old.test", "rsa", more=",DNS:third.test")
+    _, other, third = settings.more
+    for more, tickets in (((), 1), ((other,), 1), ((third,), 0)):
+        context = Certificates(TlsSettings(certificate=path, key=key, more=more)).server
         assert context is not None
         assert context.num_tickets == tickets
 

@@ -124,6 +124,7 @@ def test_clusters_with_different_contents(tmp_path):
         (["profiles"], ["limits"], [1], 1),
         (["dialogs", "profiles"], ["limits"], [], 1),
         (["dialogs", "profiles"], ["profiles"], [2], 2),
+        (["profiles"], ["profiles"], [1, 2], 1),
     ],
 )
 def test_nodes_tell_each_other_how_many_calls_there_are_where_they_do_not_have_them(
@@ -134,6 +135,10 @@ def test_nodes_tell_each_other_how_many_calls_there_are_where_they_do_not_have_t
     text = f"{PAIR}contents = {first}\n{further}"
     config = loaded(tmp_path, f"{text}[dialog]\nenabled = true\n")
     assert (hearing_profiles(config), dividing_places(config)) == (hearing, dividing)
+    lives = [
+        cluster_settings(config, each, ()).pace.longest_life_s for each in config.cluster.clusters
+    ]
+    assert lives == [43_200 if "dialogs" in first else 7_200, 7_200]
 
 
 def test_nodes_of_the_first_version_hear_only_of_what_they_know():
@@ -168,7 +173,7 @@ def test_keys_that_do_not_fit(tmp_path):
     ("mode", "text", "words"),
     [
         (0o644, KEY, "can be read by others: chmod 600"),
-        (0o620, KEY, "can be read by others"),
+        *((mode, KEY, "can be read by others") for mode in (0o620, 0o602, 0o601)),
         (0o600, KEY[1:], "holds no secret key"),
         (0o600, "\xff", "holds no secret key"),
     ],
@@ -186,12 +191,12 @@ def test_key_files(tmp_path, mode, text, words):
 
 def test_what_a_key_is():
     assert is_key(KEY)
-    assert not is_key("#" * 40)  # more than 32 bits in each five letters
+    assert not is_key(KEY[:-5] + "#" * 5)  # more than 32 bits in five letters
     assert not is_key(KEY[:-1] + " ")
     assert [is_key(last * 8) for last in ("%nSc0", "%nSc1")] == [True, False]
 
 
-@pytest.mark.parametrize("url", ["bin:10.0.0.1:5555", "bins:10.0.0.1:5555", "tcp://10.0.0.1"])
+@pytest.mark.parametrize("url", ["bin:10.0.0.1:5555", "bins://10.0.0.1", "tcp://10.0.0.1"])
 def test_the_urls_of_the_table(url):
     assert str(parse_cluster_url(url)) == "10.0.0.1:5555"
 

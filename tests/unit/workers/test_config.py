@@ -40,7 +40,7 @@ def loaded(tmp_path: Path, text: str) -> Config:
     return load(file)
 
 
-def test_an_empty_file_is_a_configuration(tmp_path):
+def test_an_empty_file_is_a_configuration(tmp_path, monkeypatch):
     config = loaded(tmp_path, "")
     assert config.listen.udp == (Endpoint("127.0.0.1", 5060),)
     listen = ListenSettings.model_validate({"tls": ["127.0.0.1"], "wss": ["127.0.0.1"]})
@@ -55,6 +55,9 @@ def test_an_empty_file_is_a_configuration(tmp_path):
         assert found.node.runtime_dir == runtime_dir(file) == folder / "var"
         assert found.storage.urls == (f"sqlite:///{folder}/var/sipherd.db",)
     assert config.log.file is None
+    monkeypatch.chdir(tmp_path)
+    assert load(Path("s.toml")).path == tmp_path / "s.toml"
+    assert runtime_dir(Path("s.toml")) == tmp_path / "var"
 
 
 def test_usual_ports_may_be_left_out(tmp_path):
@@ -217,6 +220,8 @@ def test_packages_that_are_missing_are_all_named():
             "[ratelimit]\npipes = [{ name = 'a', limit = 1, limt = 1 }]",
             "2: unknown setting [ratelimit] pipes.limt: perhaps limit",
         ),
+        ("[node]\nid = 2026-01-05", '2: [node] id must be a whole number, not "2026-01-05"'),
+        (f"[node]\nid = '{'x' * 78}'", f'2: [node] id must be a whole number, not "{"x" * 78}"'),
         ("[cluster]\npeers = 5", "2: [cluster] peers must be a table in { }, not 5"),
         (
             '[gateways]\nnorth = "sip:192.0.2.1"',
@@ -431,11 +436,13 @@ def test_engines_and_gateways_are_written_as_people_have_them(tmp_path):
         *("192.0.2.7:2223", "192.0.2.8:2224=1000"),
         *("2147483647 == [2001:db8::7]:2223", "192.0.2.9:2223"),
     )
-    gateway = """uri = ' "<192.0.2.1>"', our_name = "SBC.Office1:5061\""""
+    gateway = """uri = ' "<192.0.2.1>"', our_name = "SBC.Office1:5061", aor = "SIPS:a@b\""""
+    gateway += ", contact_params = ' ;a '"
     config = loaded(tmp_path, f"{text}[gateways.a.members]\nnorth = {{ {gateway} }}\n")
     assert config.media.rtpengine == engines
     north = config.gateways["a"].members["north"]
     assert (north.uri, north.our_name) == ("sip:192.0.2.1", "sbc.office1:5061")
+    assert (north.aor, north.contact_params) == ("SIPS:a@b", ";a")
 
 
 def test_the_slow_sources_serve_only_those_who_want_them(monkeypatch):
@@ -455,3 +462,10 @@ def test_a_tag_cannot_get_another_address_while_the_server_runs():
     written = fixed(old)
     written["cluster"]["tags"]["vip"]["later"] = 1  # which only another version knows
     assert moved(written, old) == []
+
+
+def test_names_are_kept_in_lower_case_and_secrets_found_beside_the_file(tmp_path):
+    (tmp_path / "word").write_text("hunter2\n")
+    text = "[routing]\nemergency = ['URN:Service:SOS']\n[control]\npassword = 'file:word'"
+    config = loaded(tmp_path, text)
+    assert (config.routing.emergency, config.control.password) == (("urn:service:sos",), "hunter2")

@@ -9,7 +9,7 @@ from workers.settings.file import load
 
 
 def test_relative_files_start_from_the_configuration(tmp_path):
-    assert read_url("sqlite:///var/x.db", tmp_path) == f"sqlite:///{tmp_path}/var/x.db"
+    assert read_url("sqlite:///a/../var/x.db", tmp_path) == f"sqlite:///{tmp_path}/var/x.db"
     assert read_url("sqlite:////abs/x.db", tmp_path) == "sqlite:////abs/x.db"
     assert read_url("mysql://u:p@h/db", tmp_path) == "mysql+mysqldb://u:p@h/db"
     assert read_url("mariadb://u@h/db", tmp_path) == "mysql+mysqldb://u@h/db"
@@ -22,6 +22,9 @@ def test_a_secret_may_be_kept_elsewhere(tmp_path, monkeypatch):
     for place in ("file:secret", "env:SIPHERD_DB"):
         assert kept_elsewhere(place, tmp_path) == "mysql://u:p@h/db"
         assert read_url(place, tmp_path) == "mysql+mysqldb://u:p@h/db"
+    (tmp_path / "secret").write_text("Zürich", encoding="latin-1")
+    with pytest.raises(ValueError, match="secret, which cannot be read"):
+        kept_elsewhere("file:secret", tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -44,6 +47,7 @@ def test_without_its_driver_it_is_a_sentence(tmp_path, monkeypatch, url, package
         "postgresql://u:s3cret@h",
         "mysql://u:s3cret@h",
         "mysql://u:s3cret@h/",
+        "mysql://u:s3cret@h/%2F",
         "mysql://",
         "sqlite://",
         "sqlite:///",

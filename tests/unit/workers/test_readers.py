@@ -41,6 +41,12 @@ def test_files_that_the_server_cannot_read_are_named(folder):
     script.chmod(0o640)
     told = f"{script} cannot be read by nobody, to whom {folder} belongs"
     assert hidden_from_server(config) == [told]
+    os.setgroups([0])
+    try:
+        assert hidden_from_server(config) == [told], "the groups of root are not its"
+        assert os.getgroups() == [0]
+    finally:
+        os.setgroups(groups)
     assert (os.geteuid(), os.getegid(), os.getgroups()) == (0, group, groups), "root is root again"
     assert os.access(script, os.R_OK, effective_ids=True)
 

@@ -9,6 +9,7 @@ from proxy.registrar.push import PushRules
 from tests.scenarios.world import address
 from tests.unit.workers.test_live_settings import with_one
 from workers.settings import registrar_rules
+from workers.settings.hosts_file import read_hosts
 from workers.settings.registrar_rules import hosts_of, options_of, push_rules_of, rules_of
 from workers.settings.sections import Config
 
@@ -16,8 +17,8 @@ from workers.settings.sections import Config
 def test_it_serves_all_names_and_addresses_by_which_others_know_it(child, tmp_path, monkeypatch):
     hosts = tmp_path / "hosts"
     hosts.write_text(
-        "192.0.2.5 Sip1.example.com sip1 # sip2\n\n192.0.2.7 sip1 other.example.com\n"
-        "203.0.113.5 public.example.com\n"
+        "192.0.2.5 Sip1.example.com sip1 # sip2\n\n192.0.2.7 SIP1 other.example.com\n"
+        "203.0.113.5 public.example.com no/name\nnowhere sip3\n"
     )
     monkeypatch.setattr(registrar_rules, "HOSTS_FILE", str(hosts))
     monkeypatch.setattr(socket, "gethostname", lambda: "Node-1")
@@ -27,6 +28,7 @@ def test_it_serves_all_names_and_addresses_by_which_others_know_it(child, tmp_pa
     streams = [SimpleNamespace(advertised=address("203.0.113.7:5061"))]
     child.streams = SimpleNamespace(listeners=streams)
     assert hosts_of(child) == [b"node-1", b"sip1.example.com", b"sip1", b"public.example.com"]
+    assert b"sip3" not in read_hosts(str(hosts))
     domains = rules_of(child).domains
     for host in (b"sip1", b"192.0.2.5", b"203.0.113.5", b"192.0.2.6", b"203.0.113.7"):
         assert domains.home_of(host) == b"example.com"

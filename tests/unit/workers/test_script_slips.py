@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import py_compile
 import re
 import sys
 from pathlib import Path
@@ -59,6 +60,7 @@ def test_a_script_that_no_worker_can_use(text, told, tmp_path):
     file = written(tmp_path, f"async def on_request(request): pass\n{text}\n")
     if not told:
         assert len(load_policy(file).works) == SCRIPT_TIMERS
+        assert "sipherd_routing" not in sys.modules, "which would keep it when it is replaced"
         return
     with pytest.raises(ConfigError, match=re.escape(told)):
         load_policy(file)
@@ -175,6 +177,8 @@ async def on_request(request):
         ),
         ("request.send_request('OPTIONS', 'sip:a').status", "request.send_request"),
         ("await guard.knows(request)\n    way = request.relay()\n    way.status", "request.relay"),
+        ("await request.sleep(1); way = request.relay()\n    way.status", "request.relay"),
+        ("await (is_allowed(request) and way_out(request))", "is_allowed"),
         ("async def later():\n        return 1\n    later()", "later"),
         ("user: object = request.authorize()\n    return user.name", "request.authorize"),
     ],
@@ -256,6 +260,24 @@ def test_what_functions_hand_on_to_each_other(tmp_path):
         "20: a request has no `qq`.",
         "22: a request has no `two`.",
         f"27: {nobody.format('asked.sleep')[:-1]} in an `async def`.",
+    ]
+
+
+def test_how_a_function_is_known_to_have_a_request(tmp_path):
+    file = written(
+        tmp_path,
+        "async def on_request(request, /):\n    request.qq, request.qq\n"
+        "    marked(request), many(1, request); Guard.waits(request)\n"
+        "@(lambda function: function)\ndef marked(asked):\n    asked.qq\n"
+        "def many(first, *others):\n    first.qq\n"
+        "async def find_password(server, name, realm):\n    name.qq\n"
+        "class Guard:\n    @classmethod\n    async def waits(cls, request):\n        pass\n"
+        "    def on_reply(one, other):\n        one.qq, other.waits()\n",
+    )
+    assert slips(file) == [
+        "2: a request has no `qq`.",
+        "3: nobody awaits Guard.waits(): write `await Guard.waits(...)`.",
+        "6: a request has no `qq`.",
     ]
 
 
@@ -408,6 +430,7 @@ def test_what_wants_tracked_calls(call, tmp_path):
         "def other(request):\n    request.{}()",
         "def other(request):\n    def inner():\n        request.{}()",
         "class Rules:\n    def other(self, request):\n        request.{}()",
+        "class Rules:\n    @classmethod\n    def other(cls, request):\n        request.{}()",
         "class Rules:\n    @staticmethod\n    def other(request):\n        request.{}()",
         "from functools import cache\n@cache\ndef other(request):\n    request.{}()",
         "def again(f):\n    def g(r):\n        f(r), g(r), late\n    return g\n    late = 1\n"
@@ -434,9 +457,15 @@ def test_modules_in_a_plain_folder_are_its_own_too(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "own").mkdir()
     (tmp_path / "own" / "rules.py").write_text("def other(request):\n    request.hide()")
-    script = load_policy(written(tmp_path, "import own.rules\nasync def on_request(r): pass\n"))
-    del sys.modules["own"], sys.modules["own.rules"]
-    assert script.hides
+    (tmp_path / "bought.py").write_text("def other(request):\n    request.park()")
+    py_compile.compile(str(tmp_path / "bought.py"), str(tmp_path / "sealed.pyc"))
+    text = "import own.rules, sealed\nclass Odd: __module__ = 5\nasync def on_request(r): pass\n"
+    file = written(tmp_path, text)
+    try:
+        assert load_policy(file).hides
+        assert slips(file) == [], "what has no source is not read"
+    finally:
+        del sys.modules["own"], sys.modules["own.rules"], sys.modules["sealed"]
 
 
 def test_who_counts_wrong_passwords_may_ban(tmp_path):
@@ -449,7 +478,7 @@ def test_work_by_the_clock(tmp_path):
     file.write_text(
         "from proxy.routing.server import every; from proxy.routing import server as clock\n"
         "@clock.every(5, tag='vips')\nasync def one(server):\n    server.http_get('http://x/')\n"
-        "@every(5)\nasync def two(server, more):\n    pass\n"
+        "@every(5)\nasync def two(server, more):\n    more.x\n"
         "@every(5, tag='vip')\nasync def three(server):\n    server.reply(404)\n"
         "async def on_request(request):\n    request.reply(404)\n"
         "async def find_password(server, name, realm):\n    server.sql_query('SELECT 1')\n"
@@ -517,7 +546,7 @@ def test_a_reload_refuses_settings_that_the_script_needs(tmp_path):
 BELOW = """\
 import asyncio, sqlite3, subprocess, time, urllib.request
 from proxy.sip.header_ids import USER_AGENT
-VOICEMAIL, CLOSED = "100", ("1", "2")
+VOICEMAIL, CLOSED, BARRED = "100", ("1", "2"), frozenset("9")
 BLOCKED = ["100"]  # which may become others
 async def on_request(request):
     number = request.uri.user
@@ -534,6 +563,10 @@ async def on_request(request):
         ("(user := request.uri).usr", "`(user := request.uri)` has no `usr`: perhaps user."),
         ("number.strip().decode().x", "`number.strip().decode()` has no `x`."),
         ("uri: object = request.uri; uri.usr", "`uri` has no `usr`: perhaps user."),
+        ("(uri := request.uri), uri.usr", "`uri` has no `usr`: perhaps user."),
+        ("number.decode().encode().x", "`number.decode().encode()` has no `x`."),
+        ("number.init__", "`number` has no `init__`."),
+        ("(await request.relay_to('a')).qq", "`await request.relay_to('a')` has no `qq`."),
         ("number.encode()", "`number` has no `encode`: perhaps decode."),
         ("request.method.decode()", "`request.method` has no `decode`: perhaps encode."),
         (
@@ -562,6 +595,13 @@ def test_what_the_parts_of_a_request_do_not_have(text, told, tmp_path):
         ("await request.relay", "`request.relay` is not called: write `request.relay()`."),
         ("request.reply(status='404')", "`request.reply` takes a number as `status`: write 404."),
         ("await request.sleep('x')", "`request.sleep` takes a number as `seconds`: 'x' is none."),
+        ("number in BARRED", "`number` is bytes and never '9': write b'9'."),
+        ("number.replace(b'+', '00')", "`number` is bytes: write b'00'."),
+        ("request.method + b'\\xff'", "`request.method` is text: write '\ufffd'."),
+        (
+            "await request.sql_query('SELECT 1', timeout='3')",
+            "`request.sql_query` takes a number as `timeout`: write 3.",
+        ),
         ("number in CLOSED", "`number` is bytes and never '1': write b'1'."),
         ('number.lower() == "a"', "`number.lower()` is bytes and never 'a': write b'a'."),
         ('number[:1] == "+"', "`number[:1]` is bytes and never '+': write b'+'."),
@@ -647,6 +687,11 @@ def test_what_no_case_matches(tmp_path):
     "text",
     [
         'changing == "100"',
+        "(lambda request: request.qq)(1)",
+        "def ask(way):\n        way.qq\n        way = request.uri",
+        "def ask():\n        nonlocal request\n        request = 1\n    request.qq",
+        "own = own.lower()\n    own.qq",
+        "asked = request.relay_to('a')\n    asked.close()\n    await asked",
         'number in () or number.hex(":") or "1" in request.method or number < b"1" != "x"',
         "request.uri.mine = 1\n    request.uri.mine",
         "try: pass\n    except OSError as number: number == 'x'",
@@ -674,10 +719,12 @@ def test_nobody_is_alarmed_without_need(text, tmp_path):
     assert slips(file, doubts=True) == []
 
 
-def test_a_policy_serves_on_when_its_file_has_gone(tmp_path):
+def test_a_policy_serves_on_when_its_file_is_another_or_has_gone(tmp_path):
     file = written(tmp_path, "async def on_request(request): pass\n")
     code = compile_script(file)
     script = run_script(code, file)
+    file.write_text("async def on_request(request): request.authorize()\n")
+    refuse_forgotten(code, script, file)
     file.unlink()
     refuse_forgotten(code, script, file)
 

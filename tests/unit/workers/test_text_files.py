@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from proxy.errors import ConfigError
 from workers.clusterer import keys
 from workers.settings.cluster import read_secret_key
 from workers.settings.database_url import read_url
@@ -25,9 +26,11 @@ m = 3
 """
 [[list]]
 n = 1
-[b.c] # comment
+[b . c] # comment
 o = { p = 1, r = "{[" }
 q = 2
+[[list]]
+n = 2
 '''
 
 
@@ -66,6 +69,12 @@ def test_a_policy(tmp_path, encoding):
     script = tmp_path / "routing.py"
     script.write_text("town = 'Zürich'\r\nasync def on_request(request): pass\r\n", encoding)
     assert load_policy(script).namespace["town"] == "Zürich"
+
+
+def test_a_policy_that_is_no_text(tmp_path):
+    (script := tmp_path / "routing.py").write_bytes(b"a\0b\0c")
+    with pytest.raises(ConfigError, match=r"routing.py:1: the routing script is no valid Python"):
+        load_policy(script)
 
 
 def test_a_policy_that_names_its_code_page(tmp_path):
