@@ -86,6 +86,7 @@ PUBLIC, PRIVATE, OTHER = b"sip:b@93.184.216.1", b"sip:b@10.0.0.1", b"sip:b@10.0.
 )
 def test_a_side_is_followed_to_where_it_can_be_reached(side, said, is_followed):
     record, before = DialogRecord(b"x\0a", callees=[side]), side.contact
+    record.caller.contact = PRIVATE
     assert not retarget(record, End(record.key, b"", b"unknown", True), OTHER)
     assert retarget(record, End(record.key, b"", b"b", False), said) == is_followed
     assert side.contact == (said if is_followed else before)
