@@ -226,13 +226,24 @@ class ScriptCalls:
         if function is None or any(isinstance(each, ast.Starred) for each in call.args):
             return None
         takes = [each.arg for each in function.args.posonlyargs + function.args.args]
-        if isinstance(self._parents[function], ast.ClassDef) and takes[:1] == ["self"]:
+        if self._is_bound(call.func, function):
             takes = takes[1:]
         known, news = self.kinds[function], False
         for name, kind in [(takes[at], kind) for at, kind in given if at < len(takes)] + named:
             if kind is not None and name not in known:
                 known[name], news = kind, True
         return function if news else None
+
+    def _is_bound(self, called: ast.expr, function: Function) -> bool:
+        """Whether Python fills the first parameter itself, with an object or its class."""
+        marks = set(map(ast.unparse, function.decorator_list))
+        is_method = (
+            isinstance(self._parents[function], ast.ClassDef) and "staticmethod" not in marks
+        )
+        if not is_method or not isinstance(called, ast.Attribute):
+            return False
+        is_class = isinstance(self.meaning(called.value), type)
+        return "classmethod" in marks or not is_class or ast.unparse(called.value) == "self"
 
 
 def is_every(decorator: ast.expr) -> bool:

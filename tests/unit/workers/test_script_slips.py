@@ -272,7 +272,7 @@ def test_how_a_function_is_known_to_have_a_request(tmp_path):
         "def many(first, *others):\n    first.qq\n"
         "async def find_password(server, name, realm):\n    name.qq\n"
         "class Guard:\n    @classmethod\n    async def waits(cls, request):\n        pass\n"
-        "    def on_reply(one, other):\n        one.qq, other.waits()\n",
+        "    def on_reply(one, other):\n        one.qq; other.waits()\n",
     )
     assert slips(file) == [
         "2: a request has no `qq`.",
@@ -281,13 +281,33 @@ def test_how_a_function_is_known_to_have_a_request(tmp_path):
     ]
 
 
+@pytest.mark.parametrize(
+    ("method", "call"),
+    [
+        ("def looks(self, ", "guard.looks("),
+        ("def looks(this, ", "guard.looks("),
+        ("def looks(self, ", "Guard.looks(guard, "),
+        ("@classmethod\n    def looks(cls, ", "Guard.looks("),
+        ("@staticmethod\n    def looks(", "guard.looks("),
+        ("def first(self, a, b): self.looks(a, b, 3)\n    def looks(self, ", "guard.first("),
+    ],
+)
+def test_a_method_has_the_request_where_python_puts_it(method, call, tmp_path):
+    file = written(
+        tmp_path,
+        f"class Guard:\n    {method}user, asked, more=3):\n        user.aa, asked.qq, more.zz\n"
+        f"guard = Guard()\nasync def on_request(request):\n    {call}1, request)\n",
+    )
+    assert [each.partition(": ")[2] for each in slips(file)] == ["a request has no `qq`."]
+
+
 def test_modules_that_the_script_imports(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     module, file = tmp_path / "house_rules.py", tmp_path / "policy.py"
     module.write_text(
         "async def is_paid(request):\n    return request.authorize() is not None\n"
         "def is_late(request):\n    return request.methods, request.method == b'BYE'\n"
-        "from house_limits import is_full\ndef on_reply(one, other):\n    one.x\n"
+        "from house_limits import is_full\ndef on_reply(one, other):\n    one.qq\n"
     )
     (deeper := tmp_path / "house_limits.py").write_text(
         "def is_full(request):\n    request.save(1), request.count('x')\n"
@@ -459,7 +479,7 @@ def test_modules_in_a_plain_folder_are_its_own_too(tmp_path, monkeypatch):
     (tmp_path / "own" / "rules.py").write_text("def other(request):\n    request.hide()")
     (tmp_path / "bought.py").write_text("def other(request):\n    request.park()")
     py_compile.compile(str(tmp_path / "bought.py"), str(tmp_path / "sealed.pyc"))
-    text = "import own.rules, sealed\nclass Odd: __module__ = 5\nasync def on_request(r): pass\n"
+    text = "import own.rules, sealed\nclass Odd: __module__ = [5]\nasync def on_request(r): pass\n"
     file = written(tmp_path, text)
     try:
         assert load_policy(file).hides
