@@ -9,16 +9,14 @@ from __future__ import annotations
 import inspect
 import marshal
 import sys
-import sysconfig
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import CodeType, ModuleType
+from types import ModuleType
 from typing import TYPE_CHECKING, Final, cast
 
 from proxy.errors import ConfigError
 from proxy.limits.bounds import SCRIPT_TIMERS
+from workers.settings.script_modules import named_in
 from workers.settings.text_files import as_text
 
 if TYPE_CHECKING:
@@ -29,7 +27,6 @@ if TYPE_CHECKING:
 
 # To a handler that nothing runs: its script, the script's names, and the question how many.
 _IDLE_REFERENCES: Final = 3
-OURS: Final = {"proxy", "workers"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,74 +141,9 @@ def run_script(code: bytes, path: Path) -> Script:
         raise ConfigError(
             [f"{path}: on_reply must be a plain `def`: a response cannot wait for anything."]
         )
-    script = Script(handler, on_reply, namespace, _named_in(whole, namespace))
+    script = Script(handler, on_reply, namespace, named_in(whole, namespace))
     if script.find_password is not None and not inspect.iscoroutinefunction(script.find_password):
         raise ConfigError([f"{path}: find_password is no `async def`."])
     if len(script.works) > SCRIPT_TIMERS:
         raise ConfigError([f"{path}: more than {SCRIPT_TIMERS} functions have @every before them."])
     return script
-
-
-def _named_in(script: CodeType, namespace: dict[str, object]) -> frozenset[str]:
-    """All names and attributes that a script uses, and the functions of its own modules."""
-    codes = [script]
-    for names in modules_of(namespace).values():
-        own = [each for each in names.values() if module_name(each) == names["__name__"]]
-        classes = [each for each in own if isinstance(each, type)]
-        for values in (names, *map(vars, classes)):
-            codes += _codes_of(values.values())
-    return frozenset(name for code in codes for each in codes_in(code) for name in each.co_names)
-
-
-def _codes_of(values: Iterable[object]) -> Iterator[CodeType]:
-    """Of those that are functions, and of the functions that they stand before."""
-    left, seen = [*values], set()
-    while left:
-        value = left.pop()
-        if id(value) in seen:
-            continue
-        seen.add(id(value))
-        if inspect.isfunction(value):
-            yield value.__code__
-            for cell in value.__closure__ or ():  # where a decorator keeps what it was given
-                with suppress(ValueError):  # it is empty
-                    left.append(cell.cell_contents)
-        if isinstance(value, staticmethod | classmethod):
-            left.append(value.__func__)
-        elif callable(value) and (inner := inspect.getattr_static(value, "__wrapped__", None)):
-            left.append(inner)
-
-
-def codes_in(code: CodeType) -> Iterator[CodeType]:
-    """A code, and that of each function and class that is written in it."""
-    yield code
-    for each in code.co_consts:
-        if isinstance(each, CodeType):
-            yield from codes_in(each)
-
-
-def modules_of(names: dict[str, object]) -> dict[Path, dict[str, object]]:
-    """The modules that a script has from its own people, not from Python, packages or us."""
-    folders = [Path(sysconfig.get_path(name)) for name in ("stdlib", "purelib", "platlib")]
-    found: dict[Path, dict[str, object]] = {}
-    seen, left = set(), [names]
-    while left:
-        for value in left.pop().values():
-            name = value.__name__ if isinstance(value, ModuleType) else module_name(value)
-            module = sys.modules.get(name)
-            if name in seen or module is None or name.partition(".")[0] in OURS:
-                continue
-            seen.add(name)
-            path = Path(getattr(module, "__file__", None) or "")
-            if path.suffix == ".py" and not any(path.is_relative_to(each) for each in folders):
-                found[path] = vars(module)
-                left.append(vars(module))
-            elif not path.name and hasattr(module, "__path__"):  # a folder without __init__.py
-                left.append(vars(module))
-    return found
-
-
-def module_name(value: object) -> str:
-    """Where a function, a class or an object comes from."""
-    name = getattr(value, "__module__", None)
-    return name if isinstance(name, str) else ""

@@ -17,7 +17,8 @@ from typing import Final, NamedTuple
 from proxy.routing.reply import Reply
 from proxy.routing.request import Request
 from proxy.routing.server import Server
-from workers.settings.policy_script import Script, modules_of, source_of
+from workers.settings.policy_script import Script, source_of
+from workers.settings.script_modules import modules_of
 from workers.settings.script_types import Function, Member, members
 
 HANDLERS: Final = {

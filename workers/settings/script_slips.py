@@ -25,9 +25,10 @@ from proxy.routing.questions.sql import Value, encode_change, encode_query
 from proxy.routing.request import Request
 from proxy.routing.server import Server
 from workers.gateways import ROUTING, WHOLE
-from workers.settings.policy_script import Script, codes_in, compile_script
+from workers.settings.policy_script import Script, compile_script
 from workers.settings.script_calls import HANDLERS, NAMES, ScriptCalls
 from workers.settings.script_doubts import doubts_of, is_starred
+from workers.settings.script_modules import codes_in
 from workers.settings.script_types import members
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
-from workers.settings.policy_script import module_name
 from workers.settings.script_calls import ScriptCalls
+from workers.settings.script_modules import module_name
 
 WEB: Final = "write `await request.http_get(...)`"
 DATABASE: Final = "write `await request.sql_query(...)`"
