@@ -96,3 +96,8 @@ def test_a_call_that_nobody_has_answered(reason, refuser, hung_up):
         "refused_by": refuser.decode(),
         "phrase": "No",
     }
+
+
+def test_no_time_is_negative_although_clocks_differ():
+    detail = call_detail(call(answered_ms=BEGAN - 1, ended_ms=BEGAN - 2))
+    assert (detail["setup_time"], detail["duration"]) == (0, 0)

@@ -25,12 +25,12 @@ from proxy.dialog.due import (
     pings_due,
     presume_ack,
 )
-from proxy.dialog.joint import Joint, Parked
+from proxy.dialog.joint import Joint, Parked, Plan
 from proxy.dialog.profiles import Profiles
 from proxy.dialog.record import did_of
 from proxy.dialog.replica import is_buried
 from proxy.dialog.route_set import names_target
-from proxy.dialog.rules import DialogRules
+from proxy.dialog.rules import DialogRules, flag_bits
 from proxy.dialog.session_timers import SessionTimer, timers_text
 from proxy.dialog.soundness import is_plausible_record
 from proxy.dialog.states import (
@@ -43,9 +43,10 @@ from proxy.dialog.states import (
     flatten,
 )
 from proxy.dialog.steps import description_kept
-from proxy.dialog.store import OWED, DialogStore
+from proxy.dialog.store import OWED, TRIED_AT_ONCE, DialogStore
 from proxy.dialog.sweep import Sweep
 from proxy.dialog.tracker import Tracker
+from proxy.dialog.untold import untold_call
 from proxy.dialog.validation import Validity, validate
 from proxy.errors import Dispatched, ProfileUnknown, TableFull
 from proxy.limits import counters as ids
@@ -155,6 +156,32 @@ def test_a_record_begins_with_all_that_is_known_of_a_call(hands):
     record = dialog.record()
     assert (record.hidden_account, record.phrase, dialog.told) == (b"a@x", b"Gone", None)
     assert record.timeout_at == record.due == WALL_MS // 1_000 + 20
+    dialog.tell(lambda payload: {b"phrase": b"Back"})
+    assert dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0, at.BYES_OPEN)
+    assert (dialog.record().phrase, dialog.record().flags) == (b"Back", flags | at.BYES_OPEN)
+
+
+def test_of_long_names_a_record_keeps_what_other_nodes_take(hands):
+    contact = b"sip:%b@h" % (b"x" * 506)
+    long = invite(contact=b"<%b>" % contact).data.replace(b"@example.com>", b"@%b>" % (b"h" * 600))
+    record = hands.one.create(parse(long), b"s:1").record()
+    assert (len(record.from_uri), len(record.to_uri), record.caller.contact) == (512, 512, contact)
+
+
+def test_flags_are_opensips_letters():
+    assert flag_bits("PpP") == at.PING_CALLER | at.PING_CALLEE
+    with pytest.raises(ValueError, match="not x"):
+        flag_bits("Px")
+
+
+def test_who_watches_hears_of_each_new_state_once(hands):
+    heard = []
+    hands.one.store.watcher = lambda key, before, now: heard.append((before, now[at.AT_STATE]))
+    assert hands.confirmed().set_variable(b"account", b"17")
+    found = hands.one.find(within(b"ACK", 1))
+    found.acknowledged()
+    assert heard == [(1, 3), (3, 4)]
+    assert found.record().due == found.record().timeout_at, "nothing else is due any more"
 
 
 def test_of_two_calls_under_one_name_the_second_is_the_younger_one(hands):
@@ -164,6 +191,13 @@ def test_of_two_calls_under_one_name_the_second_is_the_younger_one(hands):
     second = hands.one.create(invite(cseq=2, branch=b"z9hG4bKnew"), b"s:1")
     assert second.record().created_ms > first.record().created_ms
     assert hands.table.read(first.key + b"\0" + first.did) == first.payload
+
+
+def test_a_call_that_a_dead_worker_has_put_aside_already_gives_way(hands):
+    first = hands.create()
+    assert first.failed(407)
+    assert hands.one.store.write(first.key + b"\0" + first.did, 0, first.payload)
+    assert hands.one.create(invite(cseq=2), b"s:1").key == first.key
 
 
 @pytest.mark.parametrize(("flags", "count"), [(at.SEALED, 2), (at.SEALED | at.WRITTEN, 1)])
@@ -292,6 +326,7 @@ def test_who_is_left_of_two_callees_may_still_lack_his_ack(hands, lifetime, due)
     dialog = hands.one.create(invite(), b"s:1", 0, lifetime)
     for tag in (b"b", b"c"):
         dialog.answered(response(200, tag), b"s:2", b"192.0.2.2:5060")
+    assert dialog.record().due == WALL_MS // 1_000 + due
     hands.one.find(within(b"ACK", 1)).acknowledged()
     found = hands.one.find(within(b"BYE", 2))
     assert not found.hung_up(2, 200)
@@ -349,11 +384,14 @@ def test_what_a_busy_lock_keeps_from_being_written_is_written_later(hands):
     assert DialogState(found.state) == DialogState.CONFIRMED
     dialog = found
     assert dialog.join(b"all", b"", 0)
-    found = hands.one.find(within(b"BYE", 2))
+    store.pay_at = 0.0
+    blocked(lambda: dialog.hung_up(2, 401))
+    assert dialog.is_live
+    found = hands.one.find(within(b"BYE", 3))
     found.asked_ms = WALL_MS + 5
     store.pay_at = 0.0
-    blocked(lambda: found.hung_up(2, 200))
-    assert found.record().callees[0].caller_cseq == 2
+    blocked(lambda: found.hung_up(3, 200))
+    assert found.record().callees[0].caller_cseq == 3
     assert (found.record().ended_ms, hands.members.size(b"all\0", 0)) == (WALL_MS + 5, 0)
     other = hands.create(2)
     stripe = table.hash_of(other.key) & table.stripe_mask
@@ -370,7 +408,42 @@ def test_what_a_busy_lock_keeps_from_being_written_is_written_later(hands):
         487,
         at.BYES_OPEN,
     )
-    assert hands.count("sipherd:lock_timeouts") == 10
+    assert hands.count("sipherd:lock_timeouts") == 12
+
+
+@pytest.mark.parametrize("replicated", [True, False])
+def test_an_ended_call_stays_while_its_lock_is_busy(tmp_path, replicated):
+    hands = Hands(tmp_path, replicated=replicated)
+    call = hands.create()
+    assert call.failed(486)
+    table, hash32 = hands.table, hands.table.hash_of(call.key)
+    table.acquire(hash32 & table.stripe_mask)
+    is_gone = hands.one.store.let_go(call.key, call.stamp, call.payload)
+    table.arena.unlock(table.stripe_at(hash32))
+    assert (is_gone, hands.count("sipherd:lock_timeouts")) == (False, 1)
+
+
+def test_a_bye_that_waits_for_its_record_changes_that_call_alone(tmp_path):
+    hands = Hands(tmp_path, replicated=True)
+    store, call = hands.other.store, hands.one.create(invite(cseq=7), b"s:1")
+    waiting = partial(untold_call, store, b"call-1", b"a", b"b", False)
+    assert not waiting(b"other").hung_up(2, 200)
+    assert waiting(call.did).hung_up(2, 200)
+    (leg,) = hands.one.open(call.key).record().callees
+    assert (leg.tag, leg.cseq, leg.caller_cseq) == (b"b", 2, 7)
+    assert store.clear(call.key)
+    waiting(call.did).hung_up(3, 200)
+    assert len(hands.one.open(call.key).payload) == at.HEAD, "what is buried stays so"
+    answers = [response(status, number=2).data.replace(b"INVITE", b"BYE") for status in (100, 200)]
+    assert [hands.other.find(parse(each)) is None for each in answers] == [True, False]
+
+
+def test_a_callee_who_has_had_to_give_way_does_not_come_back(hands):
+    call = hands.confirmed()
+    found = hands.other.find(within(b"INFO", 2))
+    assert call.change(lambda record: not setattr(record.callees[0], "tag", b"c"))
+    found.requested(within(b"INFO", 2))
+    assert hands.one.open(call.key).payload == call.payload
 
 
 def test_what_is_owed_stops_at_the_first_change_that_has_to_wait_again(hands):
@@ -393,6 +466,8 @@ def test_the_oldest_of_too_many_changes_are_given_up(hands):
     for number in range(OWED + 1):
         store.owe(partial(int, number)), store.await_record(partial(int, number))
     assert [(len(each), each[0]()) for each in (store.owed, store.awaiting)] == [(OWED, 1)] * 2
+    store.pay(0.0)
+    assert (len(store.owed), len(store.awaiting)) == (0, OWED - TRIED_AT_ONCE)
 
 
 def test_each_sweep_goes_on_where_the_last_one_has_stopped(tmp_path, monkeypatch):
@@ -531,6 +606,14 @@ def test_an_invite_that_comes_after_its_cancel_rings_nowhere(hands):
         hands.other.create(invite(), b"s:1")
 
 
+@pytest.mark.parametrize(("cseq", "flags"), [(2, 0), (1, at.JOINT)])
+def test_neither_the_next_invite_is_late_nor_one_of_our_own(hands, cseq, flags):
+    dialog = hands.create()
+    dialog.cancelled = True
+    assert dialog.failed(487)
+    assert hands.other.create(invite(cseq=cseq), b"s:1", flags).is_live
+
+
 @pytest.mark.parametrize("has_hung_up", [False, True])
 def test_an_invite_that_comes_late_makes_no_call_and_much_later_another(hands, has_hung_up):
     dialog = hands.confirmed()
@@ -638,8 +721,10 @@ def test_more_callees_than_are_told_apart(hands):
     for number in range(19):
         dialog.provisional(response(180, b"b%d" % number), b"s:2", b"192.0.2.2:5060")
     assert len(dialog.record().callees) == 16
-    dialog.answered(response(200, b"b99"), b"s:3", b"192.0.2.9:5060", b"", b"192.0.2.9:1")
-    leg = Leg(b"b99", b"sip:b@192.0.2.2", b"", b"s:3", DialogState.CONFIRMED_NA, caller_cseq=1)
+    routes = b"Record-Route: <sip:p;lr>, <sip:192.0.2.100;lr;did=%b;k=0>\r\n" % dialog.did
+    answer = response(200, b"b99", routes=routes)
+    dialog.answered(answer, b"s:3", b"192.0.2.9:5060", b"", b"192.0.2.9:1")
+    leg = Leg(b"b99", TARGET, b"<sip:p;lr>", b"s:3", DialogState.CONFIRMED_NA, caller_cseq=1)
     leg.destination, leg.reached, leg.answered_ms = b"192.0.2.9:5060", b"192.0.2.9:1", WALL_MS
     assert dialog.record().callees[-1] == leg
     assert dialog.state == DialogState.CONFIRMED_NA
@@ -859,6 +944,15 @@ def test_a_lifetime_that_is_over_is_counted(hands):
     assert hands.count("dialog:failed_dialogs") == 0
 
 
+@pytest.mark.parametrize("plan", [b"", Plan(b"calling").encode()])
+def test_a_call_of_our_own_that_rings_too_long_is_left_to_its_plan_if_it_has_one(hands, plan):
+    call = hands.one.create(invite(), b"s:1", at.JOINT)
+    assert call.change(lambda record: not setattr(record, "plan", plan))
+    hands.other.store.set_time(WALL_MS + 400_000)
+    assert Sweep(hands.other).sweep() == 1
+    assert hands.one.open(call.key).is_live == bool(plan)
+
+
 def test_members_without_a_dialog_are_swept_out(hands):
     kept, lost = hands.create(1), hands.create(2)
     for dialog in (kept, lost):
@@ -884,6 +978,8 @@ def test_members_without_a_dialog_are_swept_out(hands):
 def test_a_record_that_makes_no_sense_goes(hands):
     hands.table.commit(b"x\0y", 0, b"nonsense", 1, 0)
     assert hands.one.open(b"x\0y") is None
+    hands.table.commit(b"x\0z", 0, bytes([DialogState.DELETED]) * 9, 1, 0)
+    assert Sweep(hands.one).sweep_graves(1 << 62) == 0
     Sweep(hands.one).sweep()
     assert hands.table.count == 0
     assert hands.count("sipherd:corrupt_records") > 0
@@ -1013,8 +1109,8 @@ def talking(flags: int = 0, lifetime: int = 3_600) -> DialogRecord:
 
 
 def test_each_callee_has_its_time_for_an_ack():
+    """Also if the call was up with one who has gone."""
     record, waits = talking(), DialogState.CONFIRMED_NA
-    record.state = waits
     record.callees = [Leg(b"%d" % s, state=waits, answered_ms=(T0 + s) * 1_000) for s in (0, 20)]
     assert end_due(record, T0 + 79, EVERY) == EndReason.NONE
     assert end_due(record, T0 + 80, EVERY) == EndReason.SETUP_TIMEOUT
@@ -1075,6 +1171,12 @@ def test_an_answered_call_ends_at_the_end_of_its_lifetime(state):
     assert end_due(record, T0 + 3_599, EVERY) == EndReason.NONE
     end = EndReason.LIFETIME_TIMEOUT if state == DialogState.CONFIRMED else EndReason.NONE
     assert end_due(record, T0 + 3_600, EVERY) == end
+
+
+def test_a_moment_of_0_never_comes():
+    record = replace(talking(at.PING_CALLER), timeout_at=0, due=0)
+    assert end_due(record, T0 + 30, EVERY) == EndReason.NONE
+    assert pings_due(record, T0 + 30, EVERY) == []
 
 
 def test_pings_come_at_multiples_of_their_interval():

@@ -10,7 +10,7 @@ from proxy.dialog.decoded import DialogRecord, encode
 from proxy.dialog.ended_call import address_in, event_of, keep_answered
 from proxy.dialog.layout import WITHHELD_FROM
 from proxy.shm.event_file import SMALLEST
-from proxy.shm.history import Event, EventKind, History
+from proxy.shm.history import LONGEST, Event, EventKind, History
 
 URIS = st.builds(
     b"".join,
@@ -68,6 +68,8 @@ def test_who_refused_a_call_stands_in_its_event_unless_somebody_has_answered():
         (b"sips:+4930@[2001:db8::1]:5061;x=y", b"+4930@[2001:db8::1]"),
         (b"tel:+4930111;phone-context=x", b"+4930111"),
         (b"sip:example.com", b"example.com"),
+        (b"sip:a@192.0.2.9:9090", b"a@192.0.2.9"),
+        (b"sip:" + b"x" * 300, b"x" * LONGEST),
     ],
 )
 def test_the_address_of_a_uri(uri, address):

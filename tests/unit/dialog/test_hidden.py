@@ -12,6 +12,8 @@ from proxy.dialog.hidden import (
     contact_here,
     counted,
     hidden_in,
+    is_between,
+    nameless,
     noted,
     with_parameters,
 )
@@ -78,6 +80,21 @@ def test_numbers_go_on_from_a_request_of_ours(generated, used):
     )
     hidden = hidden_in(payload, HEAD)
     assert (hidden.shift(to_callee=False), hidden.is_uncounted()) == (used, False)
+
+
+def test_the_last_answer_of_a_callee_says_by_which_route_he_is_reached():
+    record = DialogRecord(b"x\0a", callees=[Leg(b"b")])
+    for ours in (b"<sip:early;lr>", OURS):
+        hidden = Hidden(b"t", b"pbx", ours)
+        record.hidden = noted(encode(record), b"b", hidden, b"")[b"hidden"]
+    assert hidden_in(encode(record), HEAD).texts() == hidden.texts()
+    assert noted(encode(record), b"b", hidden, b"") == {}
+    assert not is_between(encode(record)), "the letters of a prefix are no flags"
+
+
+def test_somebody_in_another_call_keeps_the_ways_and_none_of_the_names():
+    ways = [OURS, b"<sip:caller;lr>", b"<sip:callee;lr>"]
+    assert nameless(Hidden(b"tub7", b"th", *ways)).texts() == [b"t", b"", *ways]
 
 
 def test_who_lets_many_tags_ring_leaves_room_in_the_record_for_the_answer():

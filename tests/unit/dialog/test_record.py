@@ -81,7 +81,7 @@ def test_what_is_encoded_is_decoded():
 @given(st.integers(0, 2**64 - 1), st.integers(0, 2**32 - 1), st.integers(1, 0xFFFF))
 def test_a_did_has_one_text(counter, epoch, node):
     """A number with the highest bit is OpenSIPS' `dlg_id`."""
-    for number in (counter, counter | 1 << 63):
+    for number in (counter, counter | 1 << 63, 0x8000_0010_0000_0010, 0x8000_000F_0000_000F):
         record = DialogRecord(KEY, node=node, epoch=epoch, counter=number, state=1)
         assert did_text(encode(record)) == record.did.encode()
 
@@ -174,12 +174,16 @@ def test_what_0_1_0_buries_has_ended():
     left[layout.AT_LENGTHS + 2 * layout.LATER] = 11  # that version does not know this length
     assert DialogCodec().sound(bytes(left))
     assert decode(KEY, bytes(left)).unknown == []
+    assert string(bytes(left), layout.LATER) == b""
 
 
 def test_damage_is_seen():
     payload = encode(full())
     for size in range(len(payload)):
         assert not is_sound(payload[:size])
+    for where in (layout.AT_STATE, layout.HEAD + layout.LEG + layout.LEG_STATE):
+        states = [payload[:where] + bytes([state]) + payload[where + 1 :] for state in range(7)]
+        assert [*map(is_sound, states)] == [False, *[True] * 5, False]
     draw = random.Random(4)
     for _ in range(3000):
         bad = bytearray(payload)
@@ -198,6 +202,9 @@ def test_what_a_record_cannot_hold_is_refused():
         assert string(with_string(payload, field, long[1:]), field) == long[1:]
         with pytest.raises(CorruptRecord, match="longer than 65535"):
             with_string(payload, field, long)
+    assert decode(KEY, encode(DialogRecord(KEY, to_uri=long[1:]))).to_uri == long[1:]
+    with pytest.raises(CorruptRecord, match="longer than 65535"):
+        with_leg(payload, 2, 1, 1, b"tag", b"", long, b"", b"", b"")
     for name, value in (("from_uri", long), ("profiles", [(b"p", b"%d" % n) for n in range(256)])):
         record = full()
         setattr(record, name, value)

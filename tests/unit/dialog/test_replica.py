@@ -240,6 +240,7 @@ def test_two_nodes_may_have_taken_one_invite(tmp_path):
     (did, first), (same, later) = dialogs
     assert did == same
     assert first != later
+    assert nodes.one.create(invite(cseq=2), b"s:1").did != did, "he calls again"
     for version in (1, 1 << 62):
         rings = encode(replace(decode(KEY, first), state=DialogState.EARLY, version=version))
         assert FORM.merge(later, rings) is rings is FORM.merge(rings, later)
@@ -282,6 +283,22 @@ def test_a_bye_that_overtakes_the_answer_is_not_forgotten(known):
     assert known or found.callees[0].caller_cseq == 7
     answered = FORM.merge(both, body(version=10, callees=[talking()]))
     assert decode(KEY, answered).state == DialogState.DELETED
+
+
+@pytest.mark.parametrize("others", [15, 16])
+def test_a_callee_of_whom_only_the_loser_knows_is_taken_over_while_there_is_room(others):
+    ways = b"sip:b@h", b"<sip:p;lr>", OURS
+    leg = Leg(b"to", *ways, DialogState.EARLY, at.LEG_HAS_BYE, destination=b"d:1", reached=b"r:1")
+    ringing = [Leg(b"%d" % number, state=DialogState.EARLY) for number in range(others)]
+    early = partial(body, state=DialogState.EARLY, answered_ms=0)
+    both = FORM.merge(early(version=9, callees=ringing), early(version=2, callees=[leg]))
+    assert decode(KEY, both).callees == [*ringing, leg][:16]
+
+
+def test_who_has_hung_up_stays_so_whenever_another_node_has_heard_him_answer():
+    live = body(version=9, callees=[replace(talking(), answered_ms=ANSWERED + 1)])
+    both = FORM.merge(live, ended(version=2, callees=[gone()]))
+    assert decode(KEY, both).state == DialogState.DELETED
 
 
 def test_an_answer_after_the_end_holds():
@@ -398,6 +415,7 @@ def test_what_is_just_possible_is_taken():
         callees=[replace(leg, **times)] * 16,
     )
     assert FORM.sound(most)
+    assert not is_abandoned(body(timeout_at=0), 2**31), "what has no end is never late for it"
 
 
 def test_lists_that_do_not_end_are_refused():
@@ -410,6 +428,14 @@ def test_lists_that_do_not_end_are_refused():
         hostile[start : start + len(blob)] = blob
         assert FORM.sound(whole)
         assert not FORM.sound(bytes(hostile))
+
+
+def test_a_callee_does_not_begin_among_the_later_fields_of_another():
+    first = Leg(b"x", unknown=[(b"colour", b"red")])
+    whole = bytearray(body(callees=[first, Leg(b"to")]))
+    assert FORM.sound(bytes(whole))
+    whole[at.HEAD + at.LEG + at.LEG_AT_STRINGS] -= 1
+    assert not FORM.sound(bytes(whole))
 
 
 def test_a_key_has_a_call_id_and_a_tag():

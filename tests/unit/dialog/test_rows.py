@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from base64 import b64encode
 from copy import deepcopy
 from dataclasses import replace
 from typing import Any
@@ -93,6 +94,20 @@ def test_the_columns_are_opensips():
     assert {up(counter=n).db_id >> 32 for n in range(9)} == {opensips_hash(b"call@host") & 4_095}
     silent = up(profiles=[], caller=Leg(b"from", socket=OURS), callees=[Leg(b"to", socket=OURS)])
     assert "" not in dialog_row(silent).values(), "what nobody has said is NULL"
+    ringing = up(callees=[Leg(b"first", socket=b"192.0.2.8:5070"), Leg(b"second", socket=OURS)])
+    assert dialog_row(ringing)["callee_sock"] == "udp:192.0.2.8:5070"
+
+
+def test_no_variable_of_a_policy_passes_for_the_version():
+    row = dialog_row(up(variables={b"_v": b"0" * 16}))
+    assert basis_of(row) == up().version
+
+
+def test_a_column_has_no_nul_and_may_lose_its_last_blanks():
+    assert dialog_row(up(profiles=[(b"n", b"a\0")]))["profiles"] == "n#1#a\ufffd|"
+    record = up(variables={})
+    record.caller.routes += b" "
+    assert read_row(dialog_row(record) | {"caller_route_set": up().caller.routes}) == record
 
 
 def test_a_row_is_the_record():
@@ -203,6 +218,14 @@ def test_what_a_row_says_is_taken_up_to_its_bounds():
     names = [b"n" * size for size in (255, 256)]
     row["vars"] = joined([(name, b"v") for name in names])
     assert [*read_row(row).variables] == names[:1]
+    row["vars"] = joined([(b"all", b"v" * (bounds.DIALOG_VARIABLES_BYTES - 3)), (b"n", b"")])
+    assert [*read_row(row).variables] == [b"all"]
+    uris = "from_uri", "to_uri", "mangled_from_uri", "mangled_to_uri"
+    numbers = dict.fromkeys(("caller_cseq", "caller_ping_cseq", "callee_ping_cseq"), 2**32 - 1)
+    found = read_row(row | dict.fromkeys(uris, "u" * 999) | numbers | {"timeout": float("inf")})
+    (leg,) = found.callees
+    assert {len(getattr(found, name)) for name in uris} == {bounds.DIALOG_URI_BYTES}
+    assert {leg.cseq, leg.caller_generated, leg.generated} == {bounds.CSEQ}
 
 
 def test_a_plain_row_has_ascii_alone():
@@ -216,6 +239,7 @@ def test_profiles_are_taken_up_to_their_bounds():
     assert read_row(row).profiles == pairs[::2]
     row["profiles"] = joined([(b"n", b"%d" % number) for number in range(9)]).decode()
     assert len(read_row(row).profiles) == 8
+    assert read_row(row | {"profiles": "n#1#v|n/s/x#1#v|"}).profiles == [(b"n", b"v")]
 
 
 @pytest.mark.parametrize(
@@ -263,6 +287,7 @@ def test_any_bytes_in_vars(blob):
     for vars_ in (
         blob,
         b"_v#" + blob,
+        joined([(RECORD, b64encode(b"\0\0" + blob))]),
         b"_v#0000000000000001|" + RECORD + b"#" + blob,
         None,
         "text",
@@ -275,6 +300,30 @@ def test_any_bytes_in_vars(blob):
 @given(st.dictionaries(TEXT.filter(len), TEXT))
 def test_lists_of_opensips(pairs):
     assert dict(split(joined(pairs.items()))) == pairs
+
+
+def test_what_has_no_name_or_no_type_of_opensips_is_passed_over():
+    assert [*typed(b"#x|#1#x|a#3#x|b#1#x#y|c|d#2#7|")] == [(b"d", b"2", b"7")]
+    numbers = [(b"a", b"-7"), (b"b", b"7x"), (b"c", b"7")]
+    assert joined(numbers, (b"a", b"b")) == b"a#2#-7|b#1#7x|c#1#7|"
+
+
+@pytest.mark.parametrize("number", [b"-1", b"many"])
+def test_what_is_kept_for_opensips_may_be_anything(number):
+    kept = [(b"flags", number), (b"module_flags", number), (b"rt_on_answer", b"\xff")]
+    row = dialog_row(up(flags=0, variables={KEPT: joined(kept)}))
+    assert (row["flags"], row["module_flags"], row["rt_on_answer"]) == (ENGAGED, 0, "\ufffd")
+    assert KEPT not in read_row(dialog_row(up()) | {"module_flags": "0"}).variables
+
+
+def test_vars_never_outgrows_its_column():
+    record = up(key=b"c" * 255 + b"\0from", variables={b"n": b"v" * 4_000})
+    record.callees = [Leg(b"t%d" % n, sdp=b"s" * 4_096) for n in range(10)]
+    record.flags, record.caller.sdp = 0, b"s" * 2_000
+    for size in range(0, 4_096, 100):
+        record.callees[0].sdp = b"s" * size
+        assert len(dialog_row(record)["vars"]) <= VARS_BYTES
+    assert stored(record).callees == [Leg(b"t0")], "of those who only ring the first stays"
 
 
 def test_a_large_call_goes_without_its_session_descriptions():
@@ -305,7 +354,8 @@ def test_a_row_that_opensips_wrote_anew_counts_as_changed_by_others():
     assert (version_of(row), version_of(row | {"vars": anew})) == (record.version, 0)
     assert basis_of(row | {"vars": anew}) == record.version
     for dropped in (None, b"_v#1#17|", b"_v#1#%b|" % (b"x" * 16)):
-        assert basis_of(row | {"vars": dropped}) == 0
+        assert basis_of(row | {"vars": dropped}) == version_of(row | {"vars": dropped}) == 0
+    assert basis_of(row | {"vars": b"_v#1#%b|" % (b"1" * 17)}) == 0
     assert read_row(row | {"vars": anew}) == record, "nothing is new in it"
     changed = anew.replace(b"account#1#17", b"account#1#18")
     assert read_row(row | {"vars": changed}) == up(variables={b"account": b"18"}, version=0)

@@ -8,7 +8,7 @@ import pytest
 
 from proxy.dialog import layout
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
-from proxy.dialog.joint import count_from, heard, last_sent, names_shown
+from proxy.dialog.joint import Parked, count_from, heard, is_own_leg, last_sent, names_shown
 from proxy.dialog.numbering import came_as, count_on, sent_as, take_number
 from proxy.dialog.record import key_of
 from proxy.dialog.soundness import is_plausible_record
@@ -82,8 +82,9 @@ def test_a_loose_route_set_stays_in_front_of_the_target():
 
 
 def test_a_strict_router_is_the_request_uri():
-    record = call(routes=b"<sip:p1.example.net>,<sip:p2.example.net;lr>")
-    assert way_to(record.callees[0]).next_hop == b"sip:p1.example.net"
+    record = call(routes=b"<sip:p1.example.net>,<sip:p2.example.net;lr>", socket=b"s:2")
+    way = way_to(record.callees[0])
+    assert (way.next_hop, way.socket) == (b"sip:p1.example.net", b"s:2")
     bye = made(record, False, "BYE")
     assert bye.request_uri == b"sip:p1.example.net"
     assert bye.values(ROUTE) == [b"<sip:p2.example.net;lr>", b"<sip:bob@192.0.2.2>"]
@@ -92,6 +93,14 @@ def test_a_strict_router_is_the_request_uri():
 def test_a_side_without_contact_cannot_be_reached():
     with pytest.raises(BadMessage):
         way_to(call(contact=b"").callees[0])
+    assert not made(call(contact=b""), True, "OPTIONS").has(CONTACT), "nor is it named"
+
+
+def test_who_plays_to_a_waiting_caller_gets_requests_as_any_callee():
+    record = call()
+    for tag, is_ours in ((b"b-tag", True), (b"", False)):
+        record.parked = Parked(tag, b"71@x").encode()
+        assert is_own_leg(record, record.callees[0]) == is_ours
 
 
 def test_an_rfc2543_side_has_no_tag():
@@ -215,6 +224,7 @@ def test_an_invite_that_went_on_under_another_number_is_counted_on_from_there():
     assert count_on(record, b"b-tag", 5, 9)
     assert not count_on(record, b"b-tag", 6, 20), "that is known"
     assert not count_on(record, b"nobody", 5, 9)
+    assert last_sent(record.callees[0], False) == 9
     payload = encode(record)
     for number, sent in ((5, 9), (6, 10), (8, 12)):
         assert sent_as(payload, LEG_AT, False, number) == sent
