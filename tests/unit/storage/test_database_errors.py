@@ -7,11 +7,12 @@ from contextlib import closing
 
 import psycopg
 import pytest
-from sqlalchemy import create_engine
+from sqlalchemy import create_engine, exc
 from sqlalchemy.exc import DBAPIError
 
+from tests.unit.workers.conftest import tokyo  # noqa: F401
 from workers.storage.database_clock import DatabaseClock
-from workers.storage.database_errors import Fault, fault_of
+from workers.storage.database_errors import Fault, fault_of, sentence
 
 SLOW = "WITH RECURSIVE x(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM x) SELECT count(*) FROM x"
 
@@ -65,6 +66,7 @@ def test_a_trigger_may_use_any_number(code, state, fault):
         ("SELECT nobody", Fault.SCHEMA),
         ("SELECT * FROM nowhere", Fault.SCHEMA),
         ("SELECT )", Fault.STATEMENT),
+        ("SELECT ?", Fault.STATEMENT),  # the driver's own words
         ("INSERT INTO numbers VALUES (1), (1)", Fault.STATEMENT),
         ("ATTACH '/nowhere/at/all' AS other", Fault.AWAY),
         ("PRAGMA query_only=1; DELETE FROM numbers", Fault.UNCLEAR),
@@ -105,6 +107,17 @@ def test_what_the_driver_of_postgresql_says_itself():
     assert [fault_of(DBAPIError("", {}, each)) for each in errors] == [Fault.AWAY, Fault.STATEMENT]
 
 
+def test_what_sqlalchemy_says_itself():
+    errors = (exc.TimeoutError("with values"), exc.ResourceClosedError())
+    assert [fault_of(each) for each in errors] == [Fault.AWAY, Fault.STATEMENT]
+    assert sentence(errors[0]) == "TimeoutError"
+
+
+def test_an_error_is_one_short_line_without_the_statement():
+    error = DBAPIError("SELECT :ha1", {"ha1": "secret"}, Exception("a\nb\n" + "c" * 300))
+    assert sentence(error) == "a b " + "c" * 296
+
+
 # -- database clock ------------------------------------------------------------
 
 
@@ -124,3 +137,10 @@ def test_a_datetime_stands_in_the_zone_of_the_database():
 @pytest.mark.parametrize("nothing", [None, "", "0000-00-00 00:00:00", b"\xff", 7, "x" * 99])
 def test_what_is_no_datetime_is_0(nothing):
     assert clock(7_200).as_seconds(nothing) == 0
+
+
+def test_beside_rows_of_opensips_a_datetime_stands_in_the_zone_of_this_machine(tokyo):  # noqa: F811
+    made = clock(7_200)
+    made.is_local = True
+    assert made.as_time(1_792_890_000) == "2026-10-25 10:00:00"
+    assert [made.as_seconds(each) for each in ("2026-10-25 10:00:00", None)] == [1_792_890_000, 0]

@@ -22,6 +22,7 @@ from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.layout import REMOVED
 from proxy.shm.process_table import ProcessTable
 from tests.unit.storage.sharing import LOG, NO_ROOM, USERS, Network, Node
+from tests.unit.workers.conftest import lines, log  # noqa: F401
 from workers.storage import record_store, shared_records
 from workers.storage.documents import document_of, record_in, version_in, version_of
 from workers.storage.reachable import Unavailable
@@ -433,3 +434,35 @@ def test_a_document_says_who_and_until_when():
     _, text, ends_at = document_of(encode([binding]), version, 7_200)
     assert 7_200 <= ends_at < 10_800, "as long as a phone could have stayed"
     assert b'"contacts":{}' in text
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize(("expires", "ends_at"), [(9_000, 9_060), (7_000, 7_265)])
+def test_a_document_lasts_a_minute_longer_than_the_last_of_what_it_says(order, expires, ends_at):
+    bindings = [Binding(b"sip:\xff@%d" % number, b"call", 1) for number in range(3)]
+    for each, until in zip(bindings, (expires, 100, 100), strict=True):
+        each.version, each.origin, each.expires = 5_000 << 16, 1, until
+    bindings[1].flags = REMOVED
+    assert document_of(encode(bindings[::order]), b"0" * 32, 7_200).ends_at == ends_at
+
+
+@pytest.mark.parametrize("text", [b"", b"[]", b"{}", b'{"record":7}', b'{"record":"AAAA"}'])
+def test_what_others_have_put_into_the_store_holds_no_record(text):
+    assert record_in(text) is None
+
+
+def test_a_store_that_takes_no_changes_is_away_until_it_takes_one(server, log, lines):  # noqa: F811
+    store = MemoryStore(server)
+    RecordStore.__init__(store, "redis://:secret@memory", log)
+    store.ask(store.place), store.drop_connection(), store.ask(store.place)
+    store.is_cut = True
+    with pytest.raises(Unavailable, match="cut off"):
+        store.ask(store.replace, [])
+    assert (store.lives, store.told) == (1, None)
+    store.is_cut = False
+    store.ask(store.place)
+    assert (store.lives, len(lines)) == (2, 1), "others may have been written to meanwhile"
+    store.ask(store.replace, [])
+    assert "database is back database=redis://:***@memory" in lines[1]
+    errors = (OSError(), OSError("a\nb."), OSError("c" * 301))
+    assert [*map(record_store.sentence, errors)] == ["OSError", "a b", "c" * 300]

@@ -14,6 +14,7 @@ import pytest
 from sqlalchemy import Float, Integer, Numeric, String, Text
 
 from proxy.errors import SipherdError
+from proxy.registrar.rows import OURS
 from proxy.shm.opensips_hash import opensips_hash
 from proxy.storage import schema
 from proxy.storage.kinds import decode_question
@@ -164,6 +165,40 @@ def test_each_setting_that_opensips_had_in_another_way_is_named(
     assert sentence is None or found[0].startswith(sentence)
 
 
+REFUSING = {"registrar": FITTING["registrar"] | {"short_expires": "refuse"}}
+NO_DB = {"storage": {"mode": "single-instance-no-db"}, "dialog": {}}
+
+
+@pytest.mark.parametrize(
+    ("change", "settings", "sentences"),
+    [
+        ("DELETE FROM dialog; UPDATE location SET kv_store = :ours", NO_DB, []),
+        ("UPDATE location SET expires = expires + 7205", REFUSING, []),  # just long enough
+        ("UPDATE location SET expires = expires + 7200", REFUSING, ["2 phones register"]),
+        ("UPDATE location SET last_modified = '0000-00-00'", REFUSING, []),
+        (
+            "UPDATE location SET domain = contact",
+            {"registrar": FITTING["registrar"] | {"max_contacts": 1}},
+            [],
+        ),
+        (
+            "UPDATE location SET domain = '' WHERE contact = 'sip:0'",
+            {"storage": FITTING["storage"] | {"use_domain": False}},
+            ["2 contacts have a domain"],
+        ),
+        ("UPDATE dialog SET dlg_id = 1 << 62, caller_sock = 'tcp:192.0.2.9:5060'", {}, []),
+        ("UPDATE subscriber SET ha1 = password", {"auth": {}}, []),
+    ],
+)
+def test_only_rows_are_counted_that_would_fare_differently(tmp_path, change, settings, sentences):
+    url = used_by_opensips(tmp_path)
+    with closing(sqlite3.connect(tmp_path / "opensips.db")) as plain, plain:
+        for statement in change.split("; "):
+            plain.execute(statement, {"ours": OURS})
+    found = habits(url, Config.model_validate(FITTING | settings))
+    assert [each[: len(said)] for each, said in zip(found, sentences, strict=True)] == sentences
+
+
 def test_contacts_without_a_domain_are_named_where_that_matters(tmp_path):
     url = used_by_opensips(tmp_path)
     with closing(sqlite3.connect(tmp_path / "opensips.db")) as plain, plain:
@@ -184,6 +219,7 @@ def test_contacts_without_a_domain_are_named_where_that_matters(tmp_path):
         (Integer(), Integer(), ""),
         (Numeric(), Float(), ""),
         (String(9), Integer(), "holds no numbers"),
+        (String(9), Float(), "holds no numbers"),
         (String(64), String(64), ""),
         (String(63), String(64), "has room for 63 characters, not for 64"),
         (Text(), String(64), ""),

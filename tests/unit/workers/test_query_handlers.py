@@ -133,10 +133,13 @@ def test_what_the_database_lacks_is_told_once(answerer, lines):
     assert sum("kind=URIS error=no" in line for line in lines) == 2, "it was well in between"
 
 
-@pytest.mark.parametrize("domain", [b"example_com", b"exam%", b"e/xample.com", b"example.co"])
+@pytest.mark.parametrize(
+    "domain", [b"example_com", b"exam%", b"e/xample.com", b"example.co", b"", b"\xff"]
+)
 def test_no_domain_stands_for_another(answerer, domain):
     answerer.answer_together(crowd((b"u1", domain), (b"u2", domain), (b"u3", b"EXAMPLE.com")))
-    assert [hashes(answerer, number) for number in range(3)] == [[], [], [b"hash 3"]]
+    answerer.answer(StorageQuery(Kind.SUBSCRIBER, 0, 3, [b"u1", domain]))
+    assert [hashes(answerer, number) for number in range(4)] == [[], [], [b"hash 3"], []]
 
 
 ROWS = {
@@ -423,6 +426,12 @@ def test_a_crowd_has_all_read_where_each_user_has_a_realm(child, log, tmp_path, 
         for later, fetched in ((74, now), (75, now + 75)):  # only what is about to run out
             groups.after = PAGE
             assert (groups.tick(now + later), cache.look(question.key).fetched) == (False, fetched)
+        groups.after = 7
+        groups.note(CROWD, 500.0)
+        assert groups.after == 7, "who is reading goes on"
+        databases.transaction(lambda each: each.exec_driver_sql("DROP TABLE subscriber"))
+        assert not groups.tick(now)
+        groups.note(CROWD, 700.0)
         groups.after, databases.databases[0].breaker.allowed = 0, False
         assert not groups.tick(now), "the database has gone meanwhile"
         groups.note(CROWD, 999.0)

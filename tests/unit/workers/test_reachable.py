@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import sqlite3
+import threading
 import time
 from collections.abc import Callable
 from math import inf
+from queue import SimpleQueue
 from typing import Any
 
 import pytest
@@ -54,6 +56,9 @@ def test_nodes_that_lost_one_database_come_back_one_by_one_and_ever_later():
         patient.failed(at)
         waited.append(patient.retry_at - at)
     assert waited == [0.25, 0.5, 1.0, 2.0, 4.0, 5.0, 5.0, 0.25, 0.5]
+    for _ in range(1_100):  # an outage of two hours
+        patient.failed(200)
+    assert patient.retry_at == 205
 
 
 def test_who_answers_is_asked_again_at_once_unless_an_operator_forbids_it():
@@ -115,6 +120,65 @@ def test_what_is_still_away_is_tried_again_later_and_says_why(tmp_path):
     database.close()
 
 
+def test_each_outage_is_told_and_ends_with_what_the_database_had_failed_at():
+    log = Told()
+    database = Database("sqlite://", log)  # type: ignore[arg-type]
+
+    def back_after(*outages: tuple[str, ...]) -> list[bool]:
+        """The database is lost behind these statements; whether it is back by a question."""
+        for statements in outages:
+            database.breaker.succeeded()
+            with pytest.raises(Unavailable, match="words"):
+                database.transaction(
+                    lambda each, some=statements: lose_connection(
+                        [*map(each.exec_driver_sql, some)]
+                    )
+                )
+        database.breaker.succeeded()
+        database.fetch(text("SELECT 1"))
+        return [event == "database is back" for event in log.events]
+
+    changing = ("CREATE TABLE a (b)", "DELETE FROM a", "SELECT 1")
+    assert back_after(changing, ()) == [False]
+    database.answered(changed=True)
+    assert back_after(()) == [False, True, False, True]
+    database.close()
+
+
+def test_what_is_away_is_tried_by_one_thread_at_a_time_and_anew_after_each_failure():
+    database, knocks = Database("sqlite://", Told()), SimpleQueue[str]()  # type: ignore[arg-type]
+    database.knock = knocks.get  # type: ignore[method-assign]
+    for _ in range(2):
+        database.give_up("gone"), database.breaker.try_again()
+        before = set(threading.enumerate())
+        assert [database.is_well(), database.is_well()] == [False, False]
+        (thread,) = set(threading.enumerate()) - before
+        knocks.put(""), thread.join()
+        assert database.is_well()
+    database.answered(), database.breaker.failed(inf)
+    assert not database.is_well()
+
+
+def test_no_password_is_in_the_name_of_a_database():
+    database = Database("mysql+mysqldb://us:secret@127.0.0.1/x", Told())  # type: ignore[arg-type]
+    assert database.name == "mysql+mysqldb://us:***@127.0.0.1/x"
+
+
+@pytest.mark.parametrize("reading", [False, True])
+def test_a_text_that_is_no_utf8_can_be_read_and_a_slow_question_is_not_repeated(reading):
+    database = Database("sqlite://", Told(), reading)  # type: ignore[arg-type]
+    assert database.fetch(text("SELECT CAST(x'5a6feb' AS TEXT)")) == [("Zo\ufffd",)]
+    assert database.fetch(text("PRAGMA busy_timeout")) == [(1_000,)]
+
+    def interrupt(*_: Any) -> None:
+        raise DBAPIError("", {}, Exception(SLOW, "words"))
+
+    event.listen(database.engine, "commit", interrupt, once=True)
+    with pytest.raises(TooSlow, match="words"):
+        database.fetch(text("SELECT 1"))
+    database.close()
+
+
 def test_each_statement_is_a_sign_of_life():
     signs = []
     database = Database("sqlite://", Told(), breathe=lambda: signs.append(1))  # type: ignore[arg-type]
@@ -135,6 +199,9 @@ def test_slow_statements_are_counted_and_those_that_end_in_an_error(monkeypatch)
             database.fetch(text(asked[1]))
     assert counters.get(SQL_TOTAL_QUERIES) == 8, "each after a BEGIN"
     assert counters.get(SQL_SLOW_QUERIES) == 4
+    away = Database("sqlite:////nowhere/a.db", Told())  # type: ignore[arg-type]
+    count_statements(counters, away.engine)
+    assert away.knock() == "unable to open database file"
     database.close()
 
 
@@ -240,7 +307,11 @@ def test_a_file_survives_a_power_cut_and_has_one_writer(tmp_path):
     assert [database.fetch(text(f"PRAGMA {each}"))[0][0] for each in names] == ["wal", 2, 1_000]
     with pytest.raises(sqlite3.OperationalError, match="locked"):
         database.transaction(lambda _: other.execute("BEGIN IMMEDIATE"))
-    database.close(), other.close()
+    reader = Database(f"sqlite:///{file}", log, reading=True)  # type: ignore[arg-type]
+    assert database.transaction(lambda _: reader.fetch(text("SELECT 1"))) == [(1,)]
+    assert (tmp_path / "a.db-wal").exists()
+    database.close(), other.close(), reader.close()
+    assert not (tmp_path / "a.db-wal").exists(), "nobody has it open"
 
 
 @pytest.mark.parametrize(
@@ -274,6 +345,10 @@ def test_a_url_may_say_how_long_its_server_takes(monkeypatch, kind, more, given)
     with pytest.raises(ConnectionError):
         engine.connect()
     assert given.items() <= found.items()
+    if "postgresql" in kind:  # which would refuse the one, and pgbouncer lose the other
+        assert ("read_timeout" in found, found["prepare_threshold"]) == (False, None)
+    else:
+        assert found["write_timeout"] == 4
 
 
 def test_a_value_that_the_driver_cannot_send_is_refused_as_by_the_database():
@@ -287,14 +362,14 @@ def test_a_value_that_the_driver_cannot_send_is_refused_as_by_the_database():
     database.close()
 
 
-@pytest.mark.parametrize(("of_policies", "outcome"), [(True, BadStatement), (False, Unavailable)])
-def test_an_unclear_error_is_the_fault_of_a_policy_or_of_the_database(of_policies, outcome):
-    database = Database("sqlite://", Told(), of_policies=of_policies)  # type: ignore[arg-type]
+@pytest.mark.parametrize("kind", [{"of_policies": True}, {"reading": True}, {}])
+def test_an_unclear_error_is_the_fault_of_a_policy_or_of_the_database(kind):
+    database = Database("sqlite://", Told(), **kind)  # type: ignore[arg-type]
 
     def work(_: Any) -> None:
         raise DBAPIError("", {}, Exception(UNCLEAR, "words"))
 
-    with pytest.raises(outcome):
+    with pytest.raises(BadStatement if kind else Unavailable):
         database.transaction(work)
-    assert bool(database.breaker.failures) != of_policies
+    assert bool(database.breaker.failures) != bool(kind)
     database.close()

@@ -71,6 +71,7 @@ from workers.storage import call_records, database_set, dialog_mirror, process, 
 from workers.storage.call_records import CallRecords
 from workers.storage.database import Database
 from workers.storage.database_set import UNDER_WAY_S
+from workers.storage.farewell import left_since, say_farewell
 from workers.storage.location_mirror import LocationMirror
 from workers.storage.mirror import version_at
 from workers.storage.process import (
@@ -177,12 +178,20 @@ def settings() -> dict[str, Any]:
     return {}
 
 
+@pytest.fixture(scope="module")
+def empty(tmp_path_factory: pytest.TempPathFactory) -> bytes:
+    """The file of a database with empty tables."""
+    file = tmp_path_factory.mktemp("empty") / "empty.db"
+    create(f"sqlite:///{file}")
+    return file.read_bytes()
+
+
 @pytest.fixture
-def config(tmp_path: Path, settings: dict[str, Any]) -> Config:
+def config(tmp_path: Path, settings: dict[str, Any], empty: bytes) -> Config:
     node = NodeSettings(id=7, domains=("example.com", "b.example"), runtime_dir=tmp_path)
     urls = [f"sqlite:///{tmp_path}/{name}.db" for name in ("one", "two")]
     for url in urls:
-        create(url)
+        Path(url.removeprefix("sqlite:///")).write_bytes(empty)
     dialog = {"enabled": True, "capacity": 100, "db_update_period": 30, "profiles": ("caller",)}
     if calls := settings.get("calls"):
         dialog["db_mode"] = calls
@@ -256,6 +265,7 @@ def test_write_back_waits_for_its_time_or_an_order(storage, monkeypatch):
     storage.register("alice")
     assert storage.play(3.9)[0] == set()
     assert storage.status["databases"][0]["pending"] == storage.status["pending"] == 1
+    assert not storage.status["databases"][0]["current"]
     assert storage.play(0.2)[0] == {"alice"}
     storage.register("bob")
     assert storage.play(1)[0] == {"alice"}
@@ -265,6 +275,7 @@ def test_write_back_waits_for_its_time_or_an_order(storage, monkeypatch):
     storage.ask(Kind.FLUSH)
     assert storage.play()[0] == {"alice", "bob", "carol", "dave"}
     assert storage.status["flushes"] == flushes + 1
+    assert not storage.child.tables.inbox(1).pop(9), "no worker waits for it"
 
 
 @pytest.mark.parametrize(
@@ -292,6 +303,8 @@ def test_who_comes_back_has_all_that_it_missed(storage, settings, second):
     storage.register("b")
     assert storage.play(1) == [{"a"}, {"a", "b"}]
     assert in_use() == [False, True]
+    assert [each["allowed"] for each in storage.status["databases"]] == [False, True]
+    assert storage.status["policy"] == settings["policy"]
     storage.ask(Kind.SET_DATABASE, 0, 1, 1)
     storage.play(1)
     storage.register("c")
@@ -361,6 +374,38 @@ def test_a_database_that_has_everything_is_told_nothing_when_it_is_back(storage)
     assert (storage.status["databases"][0]["in_use"], written()) == (True, 1)
 
 
+@pytest.mark.parametrize("settings", [{"calls": "realtime", "policy": "parallel"}])
+def test_what_an_operator_says_of_a_database_holds_and_is_shown_at_once(storage):
+    def shown(*names: str) -> list[list[Any]]:
+        return [[each[name] for each in storage.status["databases"]] for name in names]
+
+    storage.play()
+    storage.process.stores.databases[1].repeated = 3
+    storage.process.set_database(StorageQuery(Kind.SET_DATABASE, 0, 0, [b"0", b"0", b"0"]))
+    assert shown("allowed", "in_use", "repeated") == [[False, True], [True, True], [0, 3]]
+    storage.turn()
+    assert shown("in_use") == [[False, True]]
+    storage.ask(Kind.SET_DATABASE, 1, 0, 0)
+    storage.register("a"), storage.call(), storage.ask(Kind.FLUSH)
+    assert shown("pending", "current") == [[2, 2], [False, False]]
+    assert (storage.status["pending"], storage.status["written"]) == (2, False)
+
+
+def test_a_database_that_is_in_reserve_is_not_waited_for_and_gathers_nothing(storage):
+    storage.play(), storage.register("a"), storage.ask(Kind.FLUSH)
+    storage.process.stores.note_all(), storage.turn(1)
+    assert (storage.status["pending"], storage.status["written"]) == (0, True)
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}, {"mode": "sql-only"}])
+def test_databases_that_go_away_while_nobody_asks_are_shown_as_down(storage, records):
+    storage.play()
+    for database in storage.process.stores.databases:
+        event.listen(database.engine, "commit", lose_connection)
+    end_call(records, 1), storage.turn(11), storage.turn(1)
+    assert [each["state"] for each in storage.status["databases"]] == ["down", "down"]
+
+
 def test_who_misses_changes_compares_everything(storage, lines):
     storage.register("b"), storage.play()
     storage.register("a")
@@ -384,7 +429,7 @@ ROWS = (
     [
         (SQL_ROWS, 9, 60.0, Status.ANSWERED),
         (SQL_ROWS + 1, 9, 60.0, Status.TOO_LARGE),
-        (2, SQL_ANSWER_BYTES // 2, 60.0, Status.TOO_LARGE),
+        (4, SQL_ANSWER_BYTES // 4 - 6, 60.0, Status.TOO_LARGE),  # each has a length before it
         (1 << 40, 0, 0.05, Status.TOO_LATE),
     ],
 )
@@ -637,7 +682,7 @@ def test_users_of_one_name_are_found_apart_in_the_database(storage):
     users = [("alice", "example.com"), ("alice", "b.example"), ("a" * 65, "b.example")]
     for port, (user, domain) in enumerate(users, 5071):
         request = register(user, port, domain=domain)
-        ((status, *_),) = storage.ask(Kind.REGISTER, request, here, b"udp:127.0.0.1:5060")
+        ((status, *_),) = storage.ask(Kind.REGISTER, request, here, b"127.0.0.1:5060")
         assert status == b"200"
     for port, (user, domain) in enumerate(users, 5071):
         ((record,),) = storage.ask(Kind.LOOKUP, f"{user}@{domain}".encode())
@@ -650,9 +695,29 @@ def test_users_of_one_name_are_found_apart_in_the_database(storage):
     (theirs,) = decode(record)
     assert theirs.version == version_at(theirs.modified) > 0, "of two the later one is called"
     again = register("alice", 5071, 2, domain="example.com")
-    storage.ask(Kind.REGISTER, again, here, b"udp:127.0.0.1:5060")
+    storage.ask(Kind.REGISTER, again, here, b"127.0.0.1:5060")
     assert storage.users(column="attr") == {"x", None}, "OpenSIPS finds what it has put there"
-    assert storage.parts(Kind.LOOKUP, b"bob@example.com") == [Part(0, Status.ANSWERED, False, [])]
+    for nobody in (b"bob@example.com", b"\xff@example.com"):
+        assert storage.parts(Kind.LOOKUP, nobody) == [Part(0, Status.ANSWERED, False, [])]
+    assert storage.users(column="socket") == {"udp:127.0.0.1:5060"}
+    assert storage.process.sql_only.table.count == 0, "or it would be full one day"
+    stale = register("alice", 5071, 1, domain="example.com")
+    ((status, reason, _),) = storage.ask(Kind.REGISTER, stale, here, b"127.0.0.1:5060")
+    assert (status != b"200", reason != b"OK") == (True, True), "its CSeq is of earlier"
+    assert storage.parts(Kind.REGISTER, b"no SIP", here, b"")[0].status == Status.FAILED
+
+
+@pytest.mark.parametrize("settings", [{"mode": "sql-only", "use_domain": False, "auth": True}])
+def test_rows_alone_leave_out_the_first_domain_and_know_the_others_after_a_reload(storage):
+    child, here = storage.child, Address.parse(b"127.0.0.1", 5070).sockaddr
+    for user, domain in (("a", "example.com"), ("b", "new.example"), ("c", "next.example")):
+        child.tables.access.lists.publish(DOMAINS, [[domain.encode(), None, b"0"]])
+        for cseq in (1, 2):
+            request = register(user, 5071, cseq, domain=domain)
+            assert storage.ask(Kind.REGISTER, request, here, b"127.0.0.1:5060")[0][0] == b"200"
+            child.prepare(child)()
+        assert storage.ask(Kind.LOOKUP, f"{user}@{domain}".encode())
+    assert storage.users(column="domain") == {None, "new.example", "next.example"}
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
@@ -680,6 +745,23 @@ def test_what_others_have_ended_while_this_server_was_stopped_has_ended(storage,
     assert (tables.location.count, tables.dialogs.count) == (len(left) + 1, len(left))
 
 
+def test_a_farewell_is_of_one_node_for_one_start_and_of_all_its_databases(storage):
+    table, (one, two) = storage.child.tables.location, storage.process.stores.databases
+    storage.execute("DROP TABLE sipherd_removed")  # it is made where it lacks
+    say_farewell([one], 9, [])
+    now = int(time.time())
+    say_farewell([one], 7, [table])
+    assert storage.users("sipherd_removed", "id || ' ' || (noted_at > 4e9)") == {"7 1", "9 1"}
+    assert [left_since(one, 7, table) > version_at(now) for _ in range(2)] == [True, False]
+    say_farewell([two], 7, [table])
+    assert left_since(one, 7, table) == 0, "that is an older one"
+    say_farewell([one], 7, [table])
+    storage.execute("ALTER TABLE sipherd_removed RENAME record TO other")
+    assert left_since(one, 7, table) == 0
+    say_farewell([two, one], 7, [table])
+    assert farewell_of(table) == (0, 0)
+
+
 def test_a_reload_that_adds_a_table_of_gateways_holds_when_that_is_read(storage):
     child, reloaded = storage.child, copy(storage.child)
     added = {"routes": GatewaySetSettings(table="dispatcher")}
@@ -702,7 +784,7 @@ def test_a_reload_holds_for_phones_that_are_in_the_database_alone(storage):
         child.config = child.config.model_copy(update={"registrar": registrar})
         child.prepare(child)()
         request = register(user, 5071, domain="example.com")
-        ((_, _, headers),) = storage.ask(Kind.REGISTER, request, here, b"udp:127.0.0.1:5060")
+        ((_, _, headers),) = storage.ask(Kind.REGISTER, request, here, b"127.0.0.1:5060")
         granted.append(int(headers.partition(b"expires=")[2].split()[0]))
     assert granted[0] > 90 >= granted[1]
 
@@ -716,7 +798,7 @@ def test_what_runs_out_in_the_database_alone_is_deleted_there(storage, rows):
     request = register("alice", 5071, domain="example.com")
     for call_id in (b"call-alice", b"another"):
         asked = request.replace(b"call-alice", call_id)
-        ((status, *_),) = storage.ask(Kind.REGISTER, asked, here, b"udp:127.0.0.1:5060")
+        ((status, *_),) = storage.ask(Kind.REGISTER, asked, here, b"127.0.0.1:5060")
         assert status == b"200"
     assert len(storage.users(column="contact_id")) == rows
     storage.play(11)
@@ -726,6 +808,7 @@ def test_what_runs_out_in_the_database_alone_is_deleted_there(storage, rows):
     storage.execute(spare)  # as if it had been refreshed since it was found
     storage.play(11)
     storage.execute("DROP TRIGGER late")
+    assert storage.play(9)[0] == {"alice"}, "it is looked for every ten seconds"
     storage.play(11)
     assert storage.users() == set()
     events = storage.child.tables.events
@@ -886,6 +969,32 @@ def test_a_column_for_a_variable_that_only_some_calls_have(storage, records, acc
     assert found == [(each or "none",) for each in accounts]
 
 
+def test_calls_are_looked_for_once_a_second_and_only_where_that_is_wanted(storage, records):
+    def written() -> list[set[str]]:
+        return [storage.users("acc", "callid", number) for number in (0, 1)]
+
+    storage.ask(Kind.SET_DATABASE, 0, 0, 0)
+    end_call(records, 1), storage.turn(1), end_call(records, 2), storage.turn(0.5)
+    assert written() == [set(), {"1"}]
+    storage.turn(0.5)
+    records.rename(records.with_suffix(".old"))
+    end_call(records, 3), end_call(records, 4), storage.turn(1)  # another file of the same size
+    assert written() == [set(), {*"1234"}]
+    storage.child.config = with_one(storage.child.config, "dialog", "cdr_tables", False)
+    storage.end(), storage.begin(), storage.turn(1)
+    assert written()[0] == set()
+
+
+def test_a_call_has_the_columns_that_were_added_whatever_its_variables_are_called(storage, records):
+    for column in ("hung_up", "code"):
+        storage.execute(f"ALTER TABLE acc ADD COLUMN {column} CHAR(4)")
+    end_call(records, 1, hung_up="caller", start=1.9, duration=1.001, variables={"code": "x"})
+    storage.turn()
+    began = time.strftime("%F %T", time.localtime(1))
+    found = storage.execute("SELECT hung_up, code, ms_duration, created FROM acc")
+    assert found == [("call", "200", 1_001, began)]
+
+
 def test_a_column_for_what_is_more_than_one_value_gets_json(storage, records):
     for column in ("profiles", "media"):
         storage.execute(f"ALTER TABLE acc ADD COLUMN {column} TEXT")
@@ -983,7 +1092,7 @@ def test_a_phone_hears_what_the_database_makes_of_its_registration(storage, line
 
     def answer(user: str, *said: int, agent: str = "x") -> tuple[int, list[bytes | None]]:
         request = register(user, 5071, *said, agent=agent, domain="new.example")
-        (part,) = storage.parts(Kind.REGISTER, request, here, b"udp:127.0.0.1:5060")
+        (part,) = storage.parts(Kind.REGISTER, request, here, b"127.0.0.1:5060")
         return part.status, [row[0] for row in part.rows]
 
     storage.child.tables.access.lists.publish(DOMAINS, [[b"new.example", None, b"0"]])
@@ -1066,6 +1175,10 @@ def test_a_policy_changes_rows_in_the_first_database_that_may_be_used(storage, m
     slow = f"DELETE FROM location WHERE username IN ({ROWS.replace('zeroblob(:size)', 'count(*)')})"
     assert change(slow.replace(":most", str(1 << 40)), 0.05) == (Status.TOO_LATE, [])
     assert change("DELETE FROM nowhere") == (Status.FAILED, [])
+    writers[0].database.transaction(lambda each: each.exec_driver_sql("PRAGMA query_only = 1"))
+    assert change("DELETE FROM location") == (Status.FAILED, []), "it may be the policy's fault"
+    writers[0].database.close()
+    assert change("CREATE TABLE t (a)") == (Status.ANSWERED, [[b"count"], [b"0"]])
     assert change("DELETE FROM location") == (Status.ANSWERED, [[b"count"], [b"2"]])
     storage.ask(Kind.SET_DATABASE, 0, 0, 0)  # the other one has been told of all phones
     assert change("DELETE FROM location WHERE username = 'a'")[1] == [[b"count"], [b"1"]]
@@ -1092,6 +1205,8 @@ def test_a_policy_changes_rows_in_the_first_database_that_may_be_used(storage, m
     with pytest.raises(Unavailable):
         storage.process.stores.fetch(text("SELECT 1"))
     assert storage.parts(Kind.QUERY, b"no query")[0].status == Status.FAILED
+    assert storage.parts(Kind.SUBSCRIBER, b"half a question")[0].status == Status.FAILED
+    assert storage.parts(Kind.LOOKUP, b"for another mode") == []
     monkeypatch.setattr(process, "WAITING", 0)
     (part,) = storage.parts(Kind.QUERY, *encode_query("SELECT 1", {}, 3.0))
     assert part.status == Status.TOO_MANY
@@ -1151,6 +1266,8 @@ def test_removals_are_remembered_until_all_databases_know_or_the_contacts_have_r
     read = [(storage.process.take_notes(storage.now), stores.read_at > 0) for _ in range(3)]
     assert read == [(1, False), (1, False), (0, True)], "nobody says so while there is more"
     assert found == [[version_at(now - 500 - UNDER_WAY_S), told], [version_at(now), told]]
+    longest = storage.child.config.dialog.default_timeout
+    assert stores.settled(now + longest)[str(DIALOGS)] == version_at(now)
 
 
 def test_an_operator_sees_how_each_database_is(storage):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from pathlib import Path
 
@@ -53,8 +54,47 @@ def test_a_password_that_another_tool_changes_ends_the_old_one(url: str) -> None
     new = hashes(b"fourth")
     change(url, f"UPDATE subscriber SET ha1 = '{new[0]}', ha1b = '{new[3]}'")  # control panel
     assert row(url) == [new[0], "", "", new[3], ""]
-    change(url, "UPDATE subscriber SET domain = 'example.org'")
+    change(url, "UPDATE subscriber SET domain = 'example.org', ha1 = ha1")
+    add_user(url, "ann", "example.com", "example.com", "hers")
+    change(url, "UPDATE subscriber SET ha1 = 'new' WHERE username = 'ann'")
+    assert remove_user(url, "ann", "example.com")
     assert row(url) == [new[0], "", "", new[3], ""]
+
+
+def test_a_new_file_is_for_the_owner_of_its_folder_alone(tmp_path: Path) -> None:
+    setup.create(f"sqlite:///{tmp_path}/a/b/one.db")
+    folder = tmp_path / "a" / "b"
+    owner = (os.geteuid(), folder.stat().st_gid) if os.geteuid() else (65_534, 65_533)
+    os.chown(folder, *owner)
+    setup.upgrade(f"sqlite:///{folder}/two.db")
+    made = (folder / "two.db").stat()
+    assert (made.st_uid, made.st_gid) == owner
+    assert (folder.stat().st_mode | made.st_mode) & 0o027 == 0
+
+
+def test_what_another_version_has_made_is_named_only_if_it_is_of_no_use(url: str) -> None:
+    setup.create(url)
+    change(url, "ALTER TABLE subscriber RENAME ha1b TO HA1B")
+    change(url, "DROP TRIGGER sipherd_one_password")
+    change(url, "ALTER TABLE domain DROP accept_subdomain")  # OpenSIPS 3.5 goes on using it
+    for table, number in (("domain", 3), ("uri", 99)):
+        change(url, f"UPDATE version SET table_version = {number} WHERE table_name = '{table}'")
+    assert setup.upgrade(url) == ["trigger sipherd_one_password made"]
+    assert setup.check(url) == ["table uri has version 99, not 2"]
+    change(url, "DROP TABLE uri"), change(url, "DROP TABLE version")
+    missing = ("table uri", "column domain.accept_subdomain", "table version")
+    assert setup.check(url) == [f"{each} is missing" for each in missing]
+
+
+def test_each_row_of_a_record_counts_in_its_sum(url: str) -> None:
+    setup.create(url)
+    change(url, "DROP TABLE uri")
+    change(
+        url, "INSERT INTO address (grp, ip, port) VALUES (1, '192.0.2.1', 1), (1, '192.0.2.1', 1)"
+    )
+    before = setup.listing(url, ["uri", "address"])
+    change(url, "DELETE FROM address WHERE id = 1")
+    assert (len(before), setup.listing(url, ["uri", "address"]) != before) == (1, True)
 
 
 def test_a_table_of_another_version(url: str) -> None:
@@ -75,6 +115,7 @@ def test_a_table_of_another_version(url: str) -> None:
     [
         ("bob", ("bob", "example.com")),
         ("sip:bob@Example.ORG", ("bob", "example.org")),
+        ("bob@home@example.org", ("bob@home", "example.org")),
         ("bob@192.0.2.1", ("bob", "example.com")),
         ("bob@elsewhere.net", ("bob", "elsewhere.net")),
         ("bob@Elsewhere.net.", ("bob", "elsewhere.net")),
@@ -87,7 +128,7 @@ def test_whose_user_it_is(user: str, found: tuple[str, str]) -> None:
 def test_who_can_have_which_password(url: str) -> None:
     setup.create(url)
     odd = ('a"b', "a\\b", "a b", "a\x7fb", "a@b c", "a@b\x7fc")
-    for user in ("", "@example.com", "a@", *odd, "a" * (AOR_BYTES + 1)):
+    for user in ("", "@example.com", "a@", *odd, "ü" * (AOR_BYTES // 2 + 1)):
         with pytest.raises(SipherdError, match=r"is no user|no phone could send"):
             parse_user(user, ("example.com",))
     assert parse_user("a" * AOR_BYTES, ("example.com",)) == ("a" * AOR_BYTES, "example.com")
