@@ -10,7 +10,7 @@ from sqlalchemy import text
 from sqlalchemy.engine import make_url
 
 from loadtests.databases.mariadb import USER
-from loadtests.nodes.servers import wait_for
+from loadtests.nodes.servers import wait_for, wait_until
 from loadtests.phones.wire import Packet, register
 from workers.storage.database import make_engine
 from workers.storage.setup import create
@@ -72,7 +72,8 @@ def test_a_silent_database_costs_503_and_nothing_else(sql_server, make_node, mak
     for number in range(20):
         phone.send(register(f"u{number}", phone.port))
     assert {phone.final().status for _ in range(20)} == {503}
-    wait_for(lambda: node.ctl("db_status")["databases"][0]["state"] == "down", 20)
+    is_down = wait_until(lambda: node.ctl("db_status")["databases"][0]["state"] == "down", 20, 0.1)
+    assert is_down, node.log
     sql_server.signal(signal.SIGCONT)
     wait_for(lambda: phone.try_register("carol") == 200, 30)
     wait_for(lambda: {"alice", "bob", "carol", "u19"} <= usernames(url))
