@@ -265,10 +265,15 @@ def check_status(scope: Scope, call: Call) -> Code:
     return Code(f"{owner}.response is not None", BOOL, COMPARED)
 
 
+def _is_first(scope: Scope) -> bool:
+    """Whether the request has gone nowhere yet; a failure_route may call other routes."""
+    return scope.function.context == REQUEST and scope.path.acted != {True}
+
+
 def has_tried_all(scope: Scope, call: Call) -> bool:
     """Whether `load_balance()` after a failure asks for those that relay_to() has tried already."""
     balanced = scope.kept.get(BALANCED)
-    is_next = scope.function.context == FAILURE and call.name in ("load_balance", "lb_start")
+    is_next = not _is_first(scope) and call.name in ("load_balance", "lb_start")
     return is_next and balanced is not None and first(scope, call) in balanced.kinds
 
 
@@ -292,7 +297,7 @@ def choose_gateway(scope: Scope, call: Call) -> Code:
     elif name in ("load_balance", "lb_start"):
         group = argument(scope, call.arguments[0]) if call.arguments else literal("1")
         made = _set_of("load_balancer:", group)
-        if scope.function.context == REQUEST:
+        if _is_first(scope):
             scope.keep(BALANCED).kinds.add(first(scope, call))
         if ";" in first(scope, call, 1):
             return scope.missing(text_of(call), "relay_to(resource=) takes one", CALLS)
@@ -350,7 +355,7 @@ def _set_of(beginning: str, group: Code) -> Code:
 
 def next_gateway(scope: Scope, call: Call) -> Code:
     """The first one for a request; after a failure relay() and relay_to() have tried them all."""
-    return TRUE if scope.function.context == REQUEST else FALSE
+    return TRUE if _is_first(scope) else FALSE
 
 
 def from_gateway(scope: Scope, call: Call) -> Code:
