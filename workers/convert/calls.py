@@ -149,7 +149,7 @@ def reply(scope: Scope, call: Call) -> Code:
     """`sl_send_reply(404, "Not here")`."""
     if scope.function.context == REPLY:
         return scope.missing(text_of(call), "an answer while another goes by", CALLS)
-    if scope.path.acted == {True} and scope.function.context == REQUEST:
+    if scope.path.acted == {True} and not scope.path.may_have_failed:
         return TRUE  # authorize() or a gateway has refused already
     if not call.arguments:
         return _say(scope, "200")

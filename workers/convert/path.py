@@ -27,6 +27,7 @@ class Fact(NamedTuple):
     branch: str = ""
     acted: bool = False  # answered or sent on
     extended: bool = False  # append_to_reply() has prepared headers of its answer
+    failed: bool = False  # a failure_route has it, and may answer anew
 
 
 Facts = frozenset[Fact]
@@ -138,6 +139,11 @@ class Path:
     def acted(self) -> set[bool]:
         """Whether they may have been answered or sent on."""
         return {fact.acted for facts in set(self.facts.values()) for fact in facts}
+
+    @property
+    def may_have_failed(self) -> bool:
+        """Whether some come from a failure_route."""
+        return any(fact.failed for facts in set(self.facts.values()) for fact in facts)
 
     @property
     def extended(self) -> set[bool]:

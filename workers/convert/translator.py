@@ -134,6 +134,8 @@ class Translator(Scope):
         """One route as a tree of lines."""
         context = HANDLED.get(key.partition("[")[0], REQUEST)
         self.path = before.copy() if before else beginning(acted=context != REQUEST)
+        if context == FAILURE:
+            self.path.change(failed=True)
         self.function, self.results, self.choices = Function(key, context), {}, []
         if key in self.settled and not self.asked.get(key):
             return self._settled(key, block)

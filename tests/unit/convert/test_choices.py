@@ -109,3 +109,13 @@ EARLY = [(TOO_EARLY, "calls")]
 def test_the_report_says_what_is_done_before_a_gateway_is_known_to_be_free(tmp_path, text, told):
     entries = (each.entry for each in made_of(tmp_path, ROUTE.format(text)).told)
     assert [(each.text, each.cost) for each in entries if each.verdict == "to decide"] == told
+
+
+def test_a_route_that_a_failure_route_calls_may_answer(tmp_path):
+    text = """route { t_on_failure("F"); t_relay(); }
+        failure_route[F] { route(A); }
+        route[A] { if ($rU == "1") t_reply(480, "None"); }
+    """
+    kit = kit_of(tmp_path, text)
+    sent = [kit.request("INVITE", f"sip:{user}@192.0.2.9")[-1] for user in "12"]
+    assert [kit.answer(each, 486)[-1].message.status for each in sent] == [480, 486]
