@@ -74,6 +74,9 @@ def test_whatever_is_cached_of_a_user_is_dropped(child, tables, realm):
     for key in keys[:-1]:
         answers_of(tables).forget(key)
     assert commands.call("auth_show", ["carol", "example.com"])["state"] == "known"
+    for key in keys[:-1]:
+        answers_of(tables).keep(key, ABSENT, b"", int(time.time()))
+    assert commands.call("auth_show", ["carol", "example.com"])["state"] == "known"
     for key in keys:
         answers_of(tables).keep(key, FOUND, b"\1", int(time.time()))
     assert commands.call("auth_drop", ["carol", "example.com"]) == "OK"

@@ -16,9 +16,10 @@ import pytest
 from proxy.limits import counters, measures
 from proxy.limits.algorithms import FEEDBACK
 from proxy.registrar.binding import decode
+from proxy.shm.page import Page
 from tests.unit.workers.test_live_settings import with_one
 from workers.child import Child
-from workers.clocks import monotonic_ms
+from workers.clocks import monotonic_ms, wall_ms
 from workers.control import process as control
 from workers.control.commands import Commands
 from workers.control.commands.command import CommandError, CommandGroup, at_once, invoke
@@ -109,6 +110,27 @@ def test_the_drop_rate_is_that_of_the_strictest_pipe_in_percent(commands, child)
     for _ in range(2):
         LoadGauge(child).feed_back(0.6, monotonic_ms())
     assert commands.call("rl_list", ["calm"])["drop_rate"] == 5.0
+
+
+def test_a_damaged_phone_is_listed_without_contacts(commands, child):
+    child.tables.location.commit(b"a@example.com", 0, b"?", 2**31, 1)
+    assert commands.call("ul_show_contact", ["location", "a"])["Contacts"] == []
+
+
+def test_words_of_a_trace_have_up_to_256_characters(commands):
+    for size, named in ((256, "filter"), (257, "id")):
+        assert f": {named} " in refusal(commands, "trace_start", ["x" * size, "page", "a=b"])[1]
+    assert (
+        ": caller " in refusal(commands, "trace_start", ["x", "page", f"caller=a@{'x' * 255}"])[1]
+    )
+
+
+def test_what_other_processes_have_not_said_yet_is_refused(commands, child):
+    assert refusal(commands, "db_status", []) == (500, "No database is in use")
+    page = child.tables.cluster_status = Page.create(None, 1 << 16)
+    assert refusal(commands, "clusterer_list", []) == (500, "The clusterer does not answer")
+    page.write(orjson.dumps({"at": wall_ms() + 10**9, "clusters": [{"tags": [1]}, {"tags": [2]}]}))
+    assert commands.call("clusterer_list_shtags", []) == [1, 2]
 
 
 def test_all_statistics_are_numbers(commands):

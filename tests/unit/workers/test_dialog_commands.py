@@ -11,9 +11,11 @@ from proxy.constants import INTERNAL_LISTENER
 from proxy.dialog import layout as at
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.joint import End, Plan, leave_open
+from proxy.dialog.hidden import BETWEEN
+from proxy.dialog.joint import End, Plan, joint_in, leave_open
 from proxy.dialog.record import key_of, units_of
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
+from proxy.shm.named_values import listed
 from proxy.versions.hlc import HybridClock
 from workers.child import Child
 from workers.control.commands import Commands
@@ -174,6 +176,7 @@ def test_of_calls_under_one_name_the_first_is_meant(desk):
     desk.add(b"anna", 9, tag=b"of a transfer")
     desk.add(b"zoe", 8, tag=b"of a transfer")
     desk.add(b"zoe", 7)
+    desk.table.commit(b"damaged\0a", 0, b"?", 2**31, 0)
     desk.add(b"dora", 5, DialogState.EARLY, tag=b"of a transfer")
     desk.add(b"dora", 6, ago_ms=9)
     assert desk.ask("dlg_list", callid="call-dora")["Dialog"]["state"] == DialogState.EARLY
@@ -206,6 +209,8 @@ def test_who_is_moved_makes_an_offer_if_the_file_says_so(child, renegotiates):
     assert (plan.asks, plan.silent, abs(record.due - time.time()) < 60) == (renegotiates, 1, True)
     assert b'\r\nMax-Forwards: 70\r\nFrom: "Doe, Ann" <sip:b@example.com>;tag=' in plan.refer
     assert b"\r\nContact: <sip:b@example.com>\r\n" in plan.refer
+    assert record.flags & at.JOINT
+    assert joint_in(encode(record)) is not None
     then = Plan.decode(plan.then)
     assert (plan.command, then.command, then.left) == (*[b"b2b_trigger_scenario"] * 2, 1)
     assert b'To: "Ben" <sip:a@example.com>' in then.refer, "whom he sees as his caller"
@@ -274,3 +279,18 @@ def test_a_call_is_listed_before_anybody_has_answered_and_whatever_its_bytes(des
     assert desk.table.commit(record.key, 0, encode(record), 2**31, 0)
     shown = desk.ask("dlg_list", callid="call-\\xff")["Dialog"]
     assert (shown["callee_cseq"], shown["CALLEES"]) == ("0", [])
+
+
+def test_of_one_call_the_caller_stays_however_it_is_named(desk):
+    for named in ("call-anna", "call-ben;tag-ben;bob"):
+        assert desk.ask("b2b_bridge", dialog_id=named, new_uri="sip:d@example.com") == "OK"
+    assert desk.ask("b2b_bridge", dialog_id="call-carl", new_uri="sip:d@x.y", flag=1) == "OK"
+    plans = [Plan.decode(desk.record(name).plan) for name in (b"anna", b"ben", b"carl")]
+    assert [plan.is_caller for plan in plans] == [0, 0, 1], "who leaves"
+
+
+def test_a_call_that_is_two_to_us_is_a_session(desk):
+    call = desk.record(b"ben")
+    call.hidden = listed([(b"", BETWEEN)])
+    assert desk.table.commit(call.key, desk.table.snapshot(call.key)[1], encode(call), 2**31, 0)
+    assert [each["key"] for each in desk.ask("b2b_list")["Tuples"]] == ["7.10.2"]

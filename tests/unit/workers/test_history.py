@@ -6,6 +6,7 @@ import time
 
 import pytest
 
+from proxy.constants import TLS
 from proxy.dialog import refusers
 from proxy.dialog.decoded import DialogRecord, decode, encode
 from proxy.dialog.ended_call import event_of, keep_answered
@@ -23,6 +24,7 @@ from proxy.registrar.tombstones import tombstone_of
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.event_file import SMALLEST
 from proxy.shm.event_ring import EventRing
+from proxy.shm.flows import Flows, FlowTable
 from proxy.shm.history import Event, EventKind, History
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
@@ -33,6 +35,7 @@ from workers.control.sentences import PLAIN, clock, refusal, sentence
 from workers.day_samples import samples_in
 from workers.mailbox import Mailbox
 from workers.tables.folder import DAY, HISTORY
+from workers.tables.streams import StreamTables
 from workers.timekeeper.event_files import open_events
 from workers.timekeeper.history import HistoryKeeper, expired_in
 from workers.timekeeper.process import Sweeper
@@ -86,10 +89,24 @@ def test_a_phone_is_gone_since_it_has_left_whatever_was_refused_later(child, kee
 def test_a_phone_that_is_away_is_listed_by_what_it_has_done_last(child, keeper):
     for ago, kind in ((900, EventKind.REFUSED), (600, EventKind.EXPIRED), (300, EventKind.REFUSED)):
         event = Event(kind, (NOW - ago) * 1_000, b"Bob@example.com", refuser=refusers.PASSWORD)
+        keeper.keep(event._replace(at_ms=event.at_ms - 120_000))
         keeper.keep(event)
         (phone,) = Commands(child).call("phone_list", ["bob"])["Phones"]
         state = "gone" if kind == EventKind.EXPIRED else "wrong password"
         assert (phone["state"], phone["since"]) == (state, clock(NOW - ago))
+    times = {each["time"] for each in Commands(child).call("history", ["bob"])["events"]}
+    assert times == {time.strftime("%F %T", time.localtime(NOW - ago)) for ago in (600, 300)}
+
+
+def test_a_phone_is_there_while_its_connection_is(child):
+    flows = FlowTable.create(0, 5)
+    flows.begin()
+    phone = Binding(b"sip:bob@192.0.2.8")
+    flow = flows.open(0, 1, TLS, False, NOW, b"")
+    phone.received = b"192.0.2.8:5060;transport=tls;flow=%x" % flow
+    child.tables.location.commit(BOB, 0, encode_bindings([phone]), 2**31, 1)
+    for child.streams in (None, StreamTables((), (), Flows([flows]))):
+        assert Commands(child).call("phone_list", [])["there"] == 1
 
 
 def test_a_number_that_is_known_as_it_is_written_means_no_other(child, keeper):

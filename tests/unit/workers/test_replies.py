@@ -9,6 +9,7 @@ you decide whether it is right.
 from __future__ import annotations
 
 import json
+import os
 import re
 import shlex
 import sqlite3
@@ -58,6 +59,7 @@ from proxy.storage.kinds import Kind, decode_question
 from proxy.subscriptions.subscriptions import EVENT, WATCHER, name_of
 from proxy.versions.hlc import HybridClock
 from tests.recorded import recorded, sections
+from tests.unit.workers.conftest import is_readable
 from workers.bans import bans_of
 from workers.child import Child
 from workers.control.commands import Commands, script_tables
@@ -305,12 +307,13 @@ def make_users(child: Child) -> None:
         [b"2", b"no address", b"24", b"0", b"any", None, None],
     ]
     for number, rows in (
-        (DOMAINS, [[b"a.example", b"x=1", b"1"], [b"b.example", None, b"0"], [None] * 3]),
+        (DOMAINS, [[b"a.example", b"x=1", b"2"], [b"b.example", None, b"0"], [None] * 3]),
         (ADDRESSES, addresses),
         (DIALPLAN, [[b"1", b"0", b"1", b"^0", b"0", b"^0(.*)", rb"+49\1", None, b"0", b"de"]]),
     ):
         page, place = tables.list_in(number)
         page.publish(place, rows)
+    child.tables.subscriptions.commit(b"damaged", 0, b"?", 2**31, 0)
     for name, left in ((b"104", 600), (b"106", -1)):
         watcher = Binding(b"sip:%b@192.0.2.4" % name, name, 1)
         watcher.instance, watcher.expires = name_of(name, b"t"), NOW + left
@@ -449,6 +452,7 @@ def fall_silent(child: Child, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "monotonic", lambda: len(passed))
     monkeypatch.setattr(time, "time", lambda: NOW + len(passed))
     child.clusterer.put = lambda _: True
+    child.tables.shards.spread([1])  # and the first place serves no more
 
 
 # -- what is read of an answer ---------------------------------------------------------------------
@@ -530,6 +534,8 @@ def heard(child: Child, since: int) -> Iterator[str]:
     for number, mailbox in enumerate(child.streams.mailboxes if child.streams else ()):
         for *_, data in mailbox.inbox.pop(99):
             yield f"streams {number + 1}: {int.from_bytes(data, 'little'):x}"
+    if is_readable(child.bell) and os.eventfd_read(child.bell):
+        yield "bell"
     while child.clusterer is not None and child.clusterer.heard:
         yield f"clusterer: {child.clusterer.heard.pop(0)}"
 
@@ -582,6 +588,9 @@ def test_the_whole_answer(
             monkeypatch.setattr(Mailbox, "put", lambda *_: False)
             child.clusterer.put = lambda _: False
         monkeypatch.setattr(script_tables, "MOST_LISTED", 3)
+        if title in {"gateways", "calls in profiles"}:  # what a node has said that is gone
+            for group in (b"caller\0x", b"gateway\0north"):
+                assert child.tables.profiles.accept(group, 2, 1, 50, NOW - 1, NOW - 9)
         if "rows" in title:
             others.find_rows(child)
         if "nobody answers" in title:

@@ -8,12 +8,15 @@ import os
 import resource
 import time
 from hashlib import blake2b
+from pathlib import Path
+from uuid import UUID
 
 import pytest
 
 from loadtests.machine.ports import free_port
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.decoded import encode as encode_dialog
+from proxy.dialog.record import units_of
 from proxy.dialog.states import DialogState
 from proxy.errors import ShmError, ShmRefused
 from proxy.limits.measures import COLUMNS
@@ -31,7 +34,14 @@ from workers.settings.phones import LocationSettings
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.tables import folder as module
-from workers.tables.folder import LOCK, lock_folder, node_secret, owner_of, prepare_folder
+from workers.tables.folder import (
+    LOCK,
+    lock_folder,
+    node_secret,
+    owner_of,
+    prepare_folder,
+    read_boot_id,
+)
 from workers.tables.inherited import files_of, inherit_tables
 from workers.tables.location import FILES, private_location
 from workers.tables.opening import Opening
@@ -45,6 +55,8 @@ def record(contact: bytes) -> bytes:
 
 
 def test_the_files(config, log, tmp_path):
+    for name in ("sources.table", "cluster.state", "worker-1.private"):
+        (tmp_path / name).write_text("of the last start")
     open_tables(config, log).close(clean=True)
     private_location(config, "worker-1").close(clean=True)
     assert sorted(path.name for path in tmp_path.iterdir()) == [
@@ -133,6 +145,27 @@ def test_what_a_policy_has_removed_is_not_counted_in_a_larger_table_either(confi
         tables.close(clean=True)
 
 
+def test_calls_count_in_a_larger_table_as_before(config, log):
+    for capacity in (100, 5_000):
+        dialog = DialogSettings(enabled=True, capacity=capacity)
+        tables = open_tables(config.model_copy(update={"dialog": dialog}), log)
+        states = (DialogState.EARLY, *[DialogState.CONFIRMED] * 2, DialogState.DELETED)
+        for number, state in enumerate(states if capacity == 100 else ()):
+            call = DialogRecord(key=b"%d\0a" % number, node=7, counter=number, state=state)
+            tables.dialogs.commit(call.key, 0, encode_dialog(call), 2**31, units_of(state))
+        assert (tables.dialogs.capacity, tables.dialogs.gauges()) == (capacity, (1, 2))
+        tables.close(clean=True)
+
+
+def test_a_table_knows_how_it_was_left(config, log):
+    open_tables(config, log).close(clean=False)
+    tables = open_tables(config, log)
+    assert (tables.location.loaded.was_clean, tables.location.loaded.same_boot) == (False, True)
+    boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    assert read_boot_id() == UUID(boot_id).bytes
+    tables.close(clean=True)
+
+
 def test_each_table_notes_what_changes_in_it_under_its_number(config, log):
     given = {"dialog": {"enabled": True, "capacity": 100}, "tables": {"notes": {"capacity": 100}}}
     kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
@@ -188,6 +221,8 @@ def test_an_upgrade_goes_on_with_each_file_and_adds_what_is_missing(config, log,
     config = Config.model_validate({**kept, "tables": {"notes": {"capacity": 100}}})
     tables = open_tables(config, log)
     tables.slots = ProcessTable.create(None, tables.slots.rows, 5)  # of a version that counts less
+    path = str(tmp_path / "processes-2.table")  # and of the next, which lacks one counter
+    tables.slots.further = ProcessTable.create(path, tables.slots.rows, COLUMNS - 6)
     tables.scripts["notes"].commit(b"key", 0, b"record", 99, 1)
     tables.inbox(1).push(0, b"", 0, b"late")
     tables.kept[1].add(7)
@@ -201,7 +236,7 @@ def test_an_upgrade_goes_on_with_each_file_and_adds_what_is_missing(config, log,
         tables.slots.counters(3).add(COLUMNS - 1)
         assert (tables.slots.columns, tables.slots.total(COLUMNS - 1)) == (COLUMNS, number)
         fds = {name: arena.descriptor for name, arena in files_of(tables).items()}
-        assert {*fds} == {path.name for path in tmp_path.iterdir()} >= {"processes-2.table"}
+        assert {*fds} == {path.name for path in tmp_path.iterdir()} >= {"processes-3.table"}
     assert (tables.inbox(1).take(), tables.kept[1].has(7)) == (b"late", True)
     assert (tables.scripts["notes"].read(b"key"), tables.inboxes[2]) == (b"record", None)
     with pytest.raises(ShmError, match="else than location: stop the server and start it"):
@@ -253,6 +288,9 @@ def test_after_a_start_calls_are_in_their_profiles(config, log, lines):
     tables.close(clean=True)
     again = open_tables(config, log)
     assert sorted(again.profiles.counts(b"", 0)) == [(b"all\0", 2, 0), (b"trunk\0a", 2, 0)]
+    assert sorted(again.profiles.list_dialogs(b"all\0")) == sorted(
+        again.dialogs.hash_of(b"call%d\0a" % number) for number in (0, 1)
+    )
     assert sum("profiles filled members=4" in line for line in lines) == 1
     again.close(clean=True)
 
@@ -277,6 +315,18 @@ def test_profiles_have_room_for_all_calls(config, log, contents, groups, members
         assert members <= tables.profiles.members < 2 * members
         for number in range(101):
             tables.dialogs.commit(b"%d" % number, 0, b"", 2**31, 0)
+        tables.close(clean=True)
+
+
+@pytest.mark.parametrize(("before", "now"), [(100, 1_000), (1_000, 100)])
+def test_users_and_nonces_get_the_room_that_is_configured_now(config, log, before, now):
+    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    for room in (before, now):
+        storage = {"urls": ["sqlite:///a.db"], "list_bytes": 64 * room}
+        given = {"auth": {"enabled": True, "cache": room, "nonces": room}, "storage": storage}
+        tables = open_tables(Config.model_validate(kept | given), log)
+        assert tables.answers.capacity == room <= tables.nonces.capacity < 2 * room
+        assert tables.lists.room >= 64 * max(before, room), "a larger page keeps its rows"
         tables.close(clean=True)
 
 
@@ -348,13 +398,15 @@ def test_a_file_system_without_locks_is_not_taken_for_another_server(tmp_path, m
 def test_a_folder_is_made(tmp_path):
     folder = tmp_path / "a" / "b"
     prepare_folder(folder)
-    assert folder.stat().st_mode & 0o007 == 0
+    os.close(lock_folder(folder))
+    assert {path.stat().st_mode & 0o007 for path in (folder, folder / LOCK)} == {0}
 
 
 def test_a_folder_that_cannot_be_made(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(ShmError, match=r"file/var cannot be written to: Not a directory\."):
         prepare_folder(tmp_path / "file" / "var")
+    assert owner_of(tmp_path / "file") == 0
 
 
 def test_the_secret(config, tmp_path):
@@ -362,8 +414,10 @@ def test_the_secret(config, tmp_path):
     assert len(made) == 32
     assert node_secret(config) == made
     assert (tmp_path / "secret").stat().st_mode & 0o777 == 0o600
-    (tmp_path / "secret").write_bytes(b"cut")
-    assert len(node_secret(config)) == 32
+    for damaged in (b"cut", bytes(33)):
+        (tmp_path / "secret").write_bytes(damaged)
+        anew = node_secret(config)
+        assert (len(anew), node_secret(config)) == (32, anew)
     assert node_secret(config) != made
     found = set()
     for folder in (tmp_path, tmp_path / "of another node"):
