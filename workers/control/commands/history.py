@@ -70,7 +70,7 @@ class Past(CommandGroup):
         states = [(self._state(each), each) for each in bindings]
         state, best = max(states, key=lambda each: STATES.index(each[0]))
         since = int(best.later.get(SINCE, b"0")) or best.modified
-        source = best.received or best.contact.rpartition(b"@")[2]
+        source = best.received or best.contact.partition(b":")[2].rpartition(b"@")[2]
         return {
             "phone": text(key),
             "state": state,
