@@ -79,10 +79,10 @@ ELSEWHERE = {  # and who follows what no part of a worker does
     ("ratelimit", "pipes"): "test_limits.py",
     ("routing", "script"): "test_reload.py",
 }
-IDLE: Any = SimpleNamespace(  # a loop without sockets
+IDLE: Any = SimpleNamespace(  # a loop that reads nothing
     use_guard=lambda guard: None,
     dispatch=SimpleNamespace(owns=lambda call_id: True),
-    sockets=[],
+    sockets=[SimpleNamespace(siblings=None)],
 )
 SECTIONS = {section for section, _, _ in FOLLOWED}
 
