@@ -1,0 +1,100 @@
+"""Two nodes with one address have sent an INVITE on: the one that has the answers has the call."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from proxy.dialog.rules import DialogRules
+from proxy.registrar.lookup import target_for
+from proxy.routing.policy.request import Request
+from proxy.sip.message import parse
+from tests.scenarios.flow import Flow
+
+BOTH_RING = ["reply bob 180", "reply desk 180"]
+TAKEN = 'Reason: SIP;cause=200;text="Call completed elsewhere"'
+
+
+def calling(folder: Path, **options: float) -> Flow:
+    """Bob and his desk are called, and a mailbox if they fail."""
+
+    async def policy(request: Request) -> None:
+        request.record_route()
+        try:
+            await request.relay(request.lookup(), **options)  # type: ignore[arg-type]
+            await request.relay([target_for(b"sip:mailbox@192.0.2.9")])
+        finally:
+            request.log("over")
+
+    flow = Flow(folder)
+    flow.run(["world dialogs=100", "phone alice 192.0.2.1:5060", "phone mailbox 192.0.2.9:5060"])
+    flow.run(["registered bob 192.0.2.2:5060", "registered desk 192.0.2.3:5060 user=bob"])
+    flow.world.core.policy = policy
+    flow.world.worker.dialogs.store.rules = DialogRules(node=1, anycast=True)
+    flow.run(["invite alice bob call_id=x", "show Reason"])
+    return flow
+
+
+def hear_elsewhere(flow: Flow, status: int) -> None:
+    """Another node has heard this of bob, and its record has come."""
+    tracker = flow.world.worker.dialogs
+    ours, tracker.store.rules = tracker.store.rules, DialogRules(node=3, anycast=True)
+    call, answer = tracker.open(b"x\0alice1"), parse(flow.phones["bob"].reply(status, "INVITE"))
+    note = call.provisional if status < 200 else call.answered
+    note(answer, b"192.0.2.100:5060", b"192.0.2.2:5060")
+    tracker.store.rules = ours
+
+
+@pytest.mark.parametrize(
+    ("options", "before", "status", "seconds", "cancelled"),
+    [
+        ({}, [], 180, 0.6, ""),
+        ({"silence": 1}, ["wait 0.7"], 180, 0.4, ""),
+        ({}, ["reply desk 180", "reply desk 486"], 180, 0.6, ""),
+        ({"ring_on": True}, ["reply desk 603"], 180, 0.6, ""),
+        ({}, ["reply desk 180"], 200, 0.6, "desk"),
+        ({"timeout": 4}, BOTH_RING, 200, 4.1, "bob desk"),
+        ({}, BOTH_RING, 200, 181.1, "bob desk"),
+    ],
+)
+def test_who_has_not_heard_it_leaves_in_silence(
+    tmp_path, options, before, status, seconds, cancelled
+):
+    flow = calling(tmp_path, **options)
+    flow.run(before)
+    hear_elsewhere(flow, status)
+    record = flow.run(["records"])
+    sent = flow.wait(str(seconds))
+    assert [line.split()[1] for line in sent] == cancelled.split()
+    assert all("CANCEL" in line and line.endswith(TAKEN) for line in sent)
+    flow.run([f"reply {name} 487" for name in cancelled.split()])
+    assert all("CANCEL" in line for line in flow.wait("200"))
+    assert (flow.run(["records"]), flow.world.left()) == (record, (0, 0, 0))
+    assert [event for _, event, _ in flow.world.log.events] == ["over"], "its policy is let go"
+
+
+def test_who_has_heard_refusals_alone_leaves_the_phone_that_rings(tmp_path):
+    flow = calling(tmp_path, silence=1)
+    flow.run(["reply desk 100", "wait 1.1"])
+    hear_elsewhere(flow, 180)
+    assert [line.split()[:3] for line in flow.reply("desk", "486")] == [["desk", "<-", "ACK"]]
+    assert (flow.wait("200"), "desk EARLY" in flow.run(["calls"])[0]) == ([], False)
+
+
+@pytest.mark.parametrize("ending", ["cancel alice", "reply desk 603"])
+def test_who_has_heard_of_its_end_keeps_the_call(tmp_path, ending):
+    flow = calling(tmp_path)
+    flow.run([ending])
+    hear_elsewhere(flow, 180)
+    assert flow.wait("0.6")[0].split()[1:4] == ["bob", "<-", "INVITE"]
+
+
+@pytest.mark.parametrize("ringing", [["bob"], ["desk"], ["bob", "desk"]])
+def test_others_hear_why_a_call_is_over_if_a_phone_has_said_nothing(tmp_path, ringing):
+    flow, told = calling(tmp_path), []
+    flow.world.worker.tell_nodes = told.append
+    flow.run([f"reply {name} 180" for name in ringing])
+    alice = flow.phones["alice"]
+    flow.deliver(alice, alice.cancel().replace(b"CSeq", TAKEN.encode() + b"\r\nCSeq"))
+    assert [TAKEN.encode() in each for each in told] == [True] * (len(ringing) == 1)
