@@ -117,6 +117,24 @@ def test_whose_contact_a_gateway_gets(tmp_path: Path, work: str, contact: str) -
     assert kit.request("INVITE", "sip:+49@example.com")[-1].header("Contact") == contact
 
 
+def test_our_name_stands_beside_all_else_that_the_policy_changes(tmp_path: Path) -> None:
+    members = {"north": {"uri": "sip:192.0.2.50", "our_name": NAME}}
+    policy = """
+    request.record_route()
+    if not request.in_dialog:
+        request.remove_header("Subject")
+        request.change_from(uri="sip:office@example.com")
+    await (request.relay() if request.in_dialog else request.relay_to("a"))
+    """
+    kit = with_policy(tmp_path, policy, gateways={"a": {"members": members}})
+    invite = kit.request("INVITE", "sip:+49@example.com", headers={"Subject": "x"})[-1]
+    assert (invite.header("Contact"), invite.header("Subject")) == (f"<sip:alice@{NAME}>", None)
+    hosts = [each.decode().split(";")[0] for each in invite.message.values(RECORD_ROUTE)]
+    assert hosts == [f"<sip:{NAME}", "<sip:192.0.2.100:5060"]
+    answer = kit.answer(invite, 200, headers={"Contact": "<sip:192.0.2.50>"})[-1]
+    assert kit.follow_up(answer, "BYE")[-1].header("From") == invite.header("From")
+
+
 def test_who_has_a_login_of_its_own_in_a_table_keeps_it_beside_our_name() -> None:
     named = {"members": {"gw": {"uri": "sip:192.0.2.51", "our_name": NAME}}}
     sets = {"a": GatewaySetSettings(table="dr_gateways"), "b": GatewaySetSettings(**named)}

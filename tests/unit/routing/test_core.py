@@ -15,7 +15,7 @@ from proxy.sip.header_ids import RECORD_ROUTE
 from proxy.sip.patching import response
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
-from tests.unit.routing.bench import CALLER, registered, request, world
+from tests.unit.routing.bench import CALLER, registered, request, with_policy, world
 from workers.testing.policy_kit import PolicyKit
 
 ROOT = Path(__file__).parents[3]
@@ -26,7 +26,7 @@ def broken(*_: Any) -> None:
 
 
 def test_one_datagram_does_not_cost_a_worker_its_calls(tmp_path):
-    here = world(tmp_path)
+    here = world(tmp_path, *OURS)
     here.worker.resolve = broken
     after = request("OPTIONS", uri="sip:example.com")
     cookie = here.worker.signer.route_cookie(after.call_id, after.from_tag).decode()
@@ -35,8 +35,9 @@ def test_one_datagram_does_not_cost_a_worker_its_calls(tmp_path):
         request(method, uri="sip:bob@pc.example.org", headers=route, to_tag="b").data
         for method in ("ACK", "CANCEL")
     ]
-    here.core.receive_batch([(0, CALLER.sockaddr, 0, each) for each in (*poison, after.data)])
-    assert [one.message.status for one in here.collect()] == [500, 200], "nobody answers an ACK"
+    here.core.receive_batch([(1, CALLER.sockaddr, 0, each) for each in (*poison, after.data)])
+    answers = [(one.message.status, one.listener) for one in here.collect()]
+    assert answers == [(500, 1), (200, 1)], "nobody answers an ACK"
     assert [here.count(name) for name in ("sipherd:internal_errors", "sl:5xx_replies")] == [2, 1]
     level, event, fields = here.log.events[0]
     assert (level, event) == ("error", "internal error")
@@ -142,6 +143,22 @@ def test_who_hangs_up_after_a_death_is_where_he_has_registered(tmp_path, host, h
     assert sent.line.startswith(heard)
 
 
+@pytest.mark.parametrize("method", ["ACK", "CANCEL"])
+def test_after_a_death_nobody_is_shown_whom_the_policy_may_have_hidden(tmp_path, method):
+    here = world(tmp_path)
+    registered(here, "sip:bob@192.0.2.2:5060")
+    here.core.renames = True
+    (sent,) = here.deliver(request(method, uri="sip:bob@example.com").data, CALLER)
+    assert sent.header("From") == '"Anonymous" <sip:anonymous@anonymous.invalid>;tag=a'
+
+
+def test_a_cancel_that_cannot_be_read_to_its_end_is_refused(tmp_path):
+    here = world(tmp_path)
+    registered(here, "sip:bob@192.0.2.2:5060")
+    cancel = request("CANCEL", uri="sip:bob@example.com", headers="Max-Breadth: many")
+    assert [one.message.status for one in here.deliver(cancel.data, CALLER)] == [400]
+
+
 def test_an_answer_after_a_death_goes_back_by_the_connection_of_its_request(tmp_path):
     here = World(tmp_path, streams=("tcp:192.0.2.100:5060",))
     caller = address_by(CALLER, TCP, 7)
@@ -198,3 +215,15 @@ def test_all_that_a_call_counts(tmp_path):
         "sipherd:retransmissions_absorbed": 1,
         "sipherd:stateless_requests": 1,
     }
+
+
+@pytest.mark.parametrize("status", [200, 404])
+def test_only_a_yes_to_options_says_what_we_can_do(tmp_path, status):
+    (answer,) = with_policy(tmp_path, f"request.reply({status})").request("OPTIONS", "sip:a.test")
+    assert (answer.header("Allow") is not None) == (status == 200)
+
+
+def test_a_second_of_the_clock_is_over_when_it_is_over(tmp_path):
+    worker = world(tmp_path).worker
+    worker.set_time(1.0, 7_999)
+    assert (worker.wall, worker.wall_ms) == (7, 7_999)

@@ -12,9 +12,11 @@ from hypothesis import strategies as st
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.limits.bounds import BRANCHES
 from proxy.registrar.lookup import target_for
-from proxy.routing.fork_branch import best, still_at, where_is
+from proxy.routing.fork_branch import best, merged_challenges, still_at, where_is
+from proxy.routing.server import Server
 from proxy.sip.message import parse
 from proxy.sip.patching import response
+from proxy.sip.scanner import hash_call_id
 from tests.scenarios.flow import Flow
 from tests.unit.gateways.test_logins import by_callee
 from tests.unit.routing.bench import request, with_policy
@@ -126,9 +128,9 @@ def test_the_messages_of_failures_are_not_kept_for_timer_c(tmp_path):
 def test_a_phone_has_rung_since_its_first_180(tmp_path):
     flow = ringing(tmp_path, ("1.0", "1.0", "1.0"))
     branch = flow.world.layer.servers.of("INVITE")[0].user.context.branches[0]
-    for pause in ("0", "3"):
+    for pause, status in (("0", "179"), ("1", "180"), ("3", "180")):
         flow.wait(pause)
-        flow.reply("bob", "180")
+        flow.reply("bob", status)
     assert branch.rang_at == flow.world.now - 3
 
 
@@ -155,6 +157,7 @@ def test_many_unusable_targets_are_one_failure(tmp_path):
         ([404, 200], 200),
         ([503, 486], 486),
         ([503, 500], 500),
+        ([503, 504], 504),
         ([302, 404], 302),
         ([404, 401], 401),
         ([407, 401], 401),
@@ -197,6 +200,13 @@ def test_a_phone_that_names_the_host_that_it_has_registered_is_where_that_is(hos
     assert where_is(parse(response(request(), 200, b"OK", b"b", contact)), target, seen) == reached
 
 
+def test_all_challenges_of_others_go_with_a_challenge_alone():
+    lines = b"WWW-Authenticate: a\r\nWWW-Authenticate: b\r\nProxy-Authenticate: c\r\n"
+    moved, one, other = (parse(response(request(), n, b"No", b"b", lines)) for n in (302, 401, 407))
+    assert merged_challenges(one, [moved, one, other]) == lines
+    assert merged_challenges(moved, [moved, one, other]) == b""
+
+
 # -- what a policy has a part in ------------------------------------------------------------------
 
 SEEN = """
@@ -206,7 +216,7 @@ def on_reply(request, reply):
 
 
 def kit_of(folder: Path, policy: str, more: str = "") -> PolicyKit:
-    kit = with_policy(folder, policy, more)
+    kit = with_policy(folder, policy, more, listeners=["192.0.2.100:5060", "192.0.2.100:5070"])
     for number in (2, 3):
         kit.register("sip:bob@example.com", f"sip:bob@192.0.2.{number}:5060")
     return kit
@@ -239,10 +249,57 @@ def test_two_servers_ask_for_passwords_and_the_caller_hears_of_both(tmp_path, po
 def test_an_answer_counts_that_crosses_a_refusal_of_the_policy(tmp_path):
     """RFC 3261 §16.7 step 5: somebody has taken the call, and its caller has to hear of it."""
     kit = kit_of(tmp_path, "request.relay(request.lookup()[:1]); request.reply(480)")
-    _, invite, refusal = kit.request("INVITE", "sip:bob@example.com")
+    _, invite, refusal = kit.request("INVITE", "sip:bob@example.com", listener=1)
     assert refusal.message.status == 480
     (answer,) = kit.answer(invite, 200)
-    assert str(answer) == "192.0.2.1:5060 200 Answer"
+    assert (str(answer), answer.listener) == ("192.0.2.1:5060 200 Answer", 1)
+
+
+def test_who_rings_too_late_is_cancelled_and_not_heard(tmp_path):
+    relays = "await request.relay(request.lookup()[{}:][:1], timeout=1)"
+    kit = kit_of(tmp_path, f"{relays.format(0)}; {relays.format(1)}")
+    late = kit.request("INVITE", "sip:bob@example.com")[-1]
+    kit.advance(1.1)
+    assert [each.message.method for each in kit.answer(late, 180)] == ["CANCEL"]
+
+
+def test_each_try_at_each_address_is_another_transaction(tmp_path):
+    """With all the breadth, whether the address before has refused or said nothing."""
+    names = {"gw.example.net": ["192.0.2.50:5060", "192.0.2.51:5060"]}
+    kit = with_policy(tmp_path, "for _ in range(3): await request.relay()", names=names)
+    tries = [kit.request("INVITE", "sip:1@gw.example.net")[-1], kit.advance(4.1)[-1]]
+    for _ in range(4):
+        tries.append(kit.answer(tries[-1], 503)[-1])
+    assert len({each.message.branch for each in tries}) == 6
+    assert {each.header("Max-Breadth") for each in tries} == {"60"}
+
+
+def test_a_short_call_is_known_by_both_call_ids_and_not_kept_for_timer_c(tmp_path):
+    kit = kit_of(tmp_path, "request.hide(True); request.relay(request.lookup()[:1])")
+    sent = kit.request("INVITE", "sip:bob@example.com")
+    assert kit.world.layer.calls() == {hash_call_id(each.message.call_id) for each in sent}
+    kit.answer(sent[-1], 200)
+    kit.advance(33)
+    assert kit.world.left() == (0, 0, 0)
+
+
+@pytest.mark.parametrize(("ending", "sent"), [([], 1), (["reply desk 200 MESSAGE"], 0)])
+def test_a_message_goes_by_the_next_flow_unless_somebody_has_it(tmp_path, ending, sent):
+    flow = Flow(tmp_path)
+    flow.run(["registered alice 192.0.2.1:5060", "registered desk 192.0.2.4:5060 user=bob"])
+    for name, host in (("spare", 3), ("bob", 2)):
+        flow.run([f"phone {name} 192.0.2.{host}:5060 user=bob", "wait 1", "show Max-Breadth"])
+        flow.register(name, contact=FLOW.format(host, host))
+    flow.run(["request alice MESSAGE sip:bob@example.com", *ending])
+    other = "spare <- MESSAGE sip:bob@192.0.2.3:5060 [vias 2, mf 69] | Max-Breadth: 30"
+    assert flow.reply("bob", "430", "MESSAGE") == [other] * sent
+
+
+def test_a_redirection_within_a_call_keeps_its_contact(tmp_path):
+    kit = with_policy(tmp_path, "request.record_route()\nrequest.relay()")
+    (answer,) = kit.answer(kit.request("INVITE", "sip:bob@192.0.2.2")[-1], 200)
+    again, moved = kit.follow_up(answer, "INVITE")[-1], {"Contact": "<sip:bob@10.0.0.7>"}
+    assert kit.answer(again, 302, headers=moved)[-1].header("Contact") == moved["Contact"]
 
 
 @pytest.mark.parametrize("method", ["INVITE", "MESSAGE"])
@@ -287,6 +344,7 @@ def test_two_relays_at_once_forget_nobody_who_has_to_wait(tmp_path):
         asked += called(invites)
         sent = [then for each in invites for then in kit.answer(each, 486)]
     assert sorted(each[8:9] for each in asked) == ["2", "3", "4", "5", "6"]
+    assert asked[2] == "192.0.2.5:5060", "the best of both are called at once"
 
 
 @pytest.mark.parametrize(
@@ -379,6 +437,10 @@ def test_timer_c_has_the_time_of_its_setting_since_a_phone_was_heard_last(tmp_pa
     kit.request("INVITE", "sip:bob@example.com")
     assert "408" not in str(kit.advance(11.9))
     assert str(kit.advance(0.2)[-1]) == "192.0.2.1:5060 408 Request Timeout", "nobody was heard"
+    ringing = kit.request("INVITE", "sip:bob@example.com")[-1]
+    kit.advance(0.5)
+    kit.answer(ringing, 180)
+    assert ringing.to in {one.to for one in kit.advance(13) if "CANCEL" in one.line}
 
 
 def test_the_next_address_of_a_name_has_its_turn_after_the_time_of_its_setting(tmp_path):
@@ -457,6 +519,13 @@ def test_who_rings_already_counts_for_the_breadth(tmp_path, breadth, phones):
     assert len(called(sent)) == phones
 
 
+def test_one_more_phone_needs_one_more_of_the_breadth(tmp_path):
+    kit = kit_of(tmp_path, "for phone in request.lookup(): request.relay([phone])")
+    assert (
+        len(called(kit.request("INVITE", "sip:bob@example.com", headers={"Max-Breadth": "1"}))) == 1
+    )
+
+
 def test_a_late_success_within_a_call_follows_another_answer(tmp_path: Path) -> None:
     """RFC 3261 §16.7 step 5: who has given up hears all the same what the callee has agreed to."""
     kit = with_policy(tmp_path, "request.record_route()\nrequest.relay(timeout=4)")
@@ -466,3 +535,44 @@ def test_a_late_success_within_a_call_follows_another_answer(tmp_path: Path) -> 
     again = kit.follow_up(answer, "INVITE")[-1]
     assert "408 Request Timeout" in [each.line for each in kit.advance(4.1)]
     assert [each.line for each in kit.answer(again, 200)] == ["200 Answer"]
+
+
+def test_a_relay_may_take_longer_than_calls_may_ring(tmp_path):
+    kit = kit_of(tmp_path, "request.relay(request.lookup()[:1], timeout=9)")
+    kit.world.worker.answer_time = 3
+    kit.answer(kit.request("INVITE", "sip:bob@example.com")[-1], 180)
+    assert (kit.advance(8.9), kit.advance(0.2)[-1].line) == ([], "408 Request Timeout")
+
+
+def test_a_policy_that_relays_for_ever_is_stopped(tmp_path):
+    kit = with_policy(tmp_path, "for _ in range(999): await request.relay([])")
+    kit.request("INVITE", "sip:bob@example.com")
+    assert kit.count("sipherd:policy_errors") == 1
+
+
+def test_an_answer_passes_a_policy_that_exits(tmp_path):
+    kit = kit_of(tmp_path, "request.relay()", "def on_reply(request, reply): raise SystemExit")
+    assert kit.answer(kit.request("INVITE", "sip:bob@192.0.2.2")[-1], 180)[-1].line == "180 Answer"
+
+
+def test_each_request_of_a_caller_sets_off_its_own(tmp_path):
+    kit = with_policy(tmp_path, "await request.send_request('OPTIONS', 'sip:192.0.2.8')")
+    changes = (b"", b""), (b"CSeq: 1", b"CSeq: 2"), (b"tag=a", b"tag=b")
+    vias = [(f"192.0.2.1;branch=z9hG4bK{number}",) for number in range(3)]
+    came = [request("MESSAGE", vias=v).data.replace(*c) for v, c in zip(vias, changes, strict=True)]
+    assert len({kit.receive(each)[-1].message.branch for each in came}) == 3
+
+
+def test_a_call_whose_policy_fails_before_it_goes_on_leaves_its_profile(tmp_path):
+    policy = "request.join_profile('caller', 'alice'); raise KeyError"
+    kit = with_policy(tmp_path, policy, profiles=["caller"])
+    assert kit.request("INVITE", "sip:bob@example.com")[-1].message.status == 500
+    assert Server(kit.world.worker).profile_size("caller") == 0
+
+
+def test_a_tracked_call_follows_who_moves_in_his_answer_to_an_update(tmp_path):
+    kit = with_policy(tmp_path, "request.record_route()\nrequest.relay()", profiles=[])
+    (answer,) = kit.answer(kit.request("INVITE", "sip:bob@192.0.2.2")[-1], 200)
+    kit.answer(kit.follow_up(answer, "UPDATE")[-1], 200, headers={"Contact": "<sip:new@192.0.2.2>"})
+    ((key, _),) = kit.world.dialog_table.scan(0, 99)[0]
+    assert kit.world.worker.dialogs.open(key).record().callees[0].contact == b"sip:new@192.0.2.2"

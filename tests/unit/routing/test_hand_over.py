@@ -13,6 +13,7 @@ from tests.scenarios.world import World, address
 from workers.testing.configured import AnyTables
 
 ALICE = address("192.0.2.1:5060")
+OURS = ("192.0.2.100:5060", "192.0.2.100:5070")
 
 
 class Elsewhere:
@@ -80,14 +81,14 @@ async def count_and_answer(request: Any) -> None:
 )
 @pytest.mark.parametrize("uri", ["REGISTER sip:192.0.2.7", "OPTIONS sip:192.0.2.7"])
 def test_it_ends_here(tmp_path, alice, policy, uri):
-    world, changed = World(tmp_path, policy=policy), []
+    world, changed = World(tmp_path, policy=policy, listeners=OURS), []
     world.worker.database = SqlQueries(lambda *asked: changed.append(asked), world.counters)
     world.worker.lookups = Lookups(0, 0, changed.append, world.worker.pendings, world.counters)
     tables = world.worker.toolbox.tables = AnyTables(world.worker, tmp_path)
     elsewhere = Elsewhere(world)
     data = alice.request(*uri.split())
-    assert world.deliver(data, ALICE) == []
-    assert elsewhere.taken == [(0, ALICE.sockaddr, data)]
+    assert world.deliver(data, ALICE, 1) == []
+    assert elsewhere.taken == [(1, ALICE.sockaddr, data)]
     assert (world.left()[:2], changed, tables["seen"].get("requests")) == ((0, 0), [], None)
     assert world.wait(40) == []
     assert not [event for event in world.log.events if event[0] == "error"]

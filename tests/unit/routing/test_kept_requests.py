@@ -108,10 +108,13 @@ def test_other_nodes_can_tell_which_state_of_a_row_is_the_last(kit):
     _, invite = kit.request("INVITE", "sip:bob@example.com")
     kit.advance(1.1)
     ((key, payload),) = worker.kept.table.scan(0, 1_000)[0]
-    seen.append(decode(payload)[0].version)
+    seen.append(decode(payload)[0])
     kit.answer(invite, 200)
-    seen.append(decode(worker.kept.table.snapshot(key)[0])[0].version)
-    assert 0 < seen[0] < seen[1]
+    seen.append(decode(worker.kept.table.snapshot(key)[0])[0])
+    assert 0 < seen[0].version < seen[1].version
+    assert seen[0].origin == seen[1].origin == worker.registrar.rules.node
+    worker.kept.remove(b"never kept")
+    assert len(worker.kept.table.scan(0, 1_000)[0]) == 1
 
 
 def test_many_are_all_found_and_all_swept(kit, tmp_path):

@@ -252,6 +252,35 @@ def test_history_has_the_calls_and_registrations_that_a_policy_refuses(tmp_path)
     assert [(each.refuser, each.code) for each in kit.world.worker.log.kept] == [(b"request", 420)]
 
 
+@pytest.mark.parametrize(
+    ("policy", "said"),
+    [
+        ("request.reply(302)", (b"policy", b"", 302)),
+        ("request.pipe('none', 0); request.reply(407)", (b"pipe none", b"", 407)),
+        ("request.relay([target_for('sip:49@gone.example.net')])", (b"no answer", b"49", 500)),
+        ("request.relay(); request.reply(403)", (b"no answer", b"bob", 403)),
+    ],
+)
+def test_history_has_who_has_refused_the_number_and_what_the_caller_heard(tmp_path, policy, said):
+    kit = with_policy(tmp_path, policy)
+    kit.request("INVITE", "sip:bob@192.0.2.2")
+    assert [(each.refuser, each.number, each.code) for each in kit.world.worker.log.kept] == [said]
+
+
+def test_who_cannot_wait_because_too_many_do_meets_overload(tmp_path):
+    kit = with_policy(tmp_path, "await request.sleep(1)")
+    occupy(kit.world.worker.pendings)
+    assert kit.request("INVITE", BOB)[-1].message.status == 503
+    assert counted(kit) == {"overload": 1}
+
+
+def test_who_hangs_up_while_the_policy_waits_has_not_been_refused(tmp_path):
+    kit = with_policy(tmp_path, "await request.sleep(1); request.relay()")
+    kit.request("INVITE", BOB)
+    assert [each.message.status for each in kit.hang_up()] == [200, 487]
+    assert counted(kit) == {}
+
+
 @pytest.mark.parametrize(("profiles", "times"), [(None, 1), ([], 0)])
 def test_the_timekeeper_remembers_failures_of_tracked_calls(profiles, times):
     kit = PolicyKit(DEFAULT, profiles=profiles)

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from proxy.constants import STREAM_LISTENERS, TCP, TLS, WS
 from proxy.errors import BadMessage
+from proxy.limits.bounds import REMEMBERED_BYTES
 from proxy.registrar.lookup import target_for
 from proxy.routing.identity import Identity
 from proxy.routing.signing.flow_token import CALLEE, CALLER, flow_token
@@ -77,13 +78,15 @@ def test_a_phone_is_called_from_the_listener_that_it_knows_while_there_is_one(tm
     known = [b"192.0.2.100:5060", b"192.0.2.100:5080", b""]
     ways = [relay.way_out(target_for(TARGET.uri, b"", each), relay.source) for each in known]
     assert ways == [0, 1, 1]
+    relay.leave_by = 0
+    assert relay.way_out(target_for(TARGET.uri, b"", known[1]), relay.source) == 0, "as the call"
 
 
 def test_addresses_that_are_known_by_their_text_have_a_bound(tmp_path):
     relay = relay_of(world(tmp_path), request())
     known = relay.worker.literals
     known.update(dict.fromkeys(range(65_535)))
-    for user, size in ((b"a", 65_536), (b"b", 1)):
+    for user, size in ((b"a", 65_536), (b"b", 1), (b"c" * REMEMBERED_BYTES, 1)):
         assert relay.find(target_for(b"sip:%b@192.0.2.2" % user), None).port == 5060
         assert len(known) == size
 
@@ -158,6 +161,9 @@ def test_within_a_call_the_recorded_route_says_how(tmp_path, listener, uri, tran
     relay.leave_by = listener
     assert relay.next_hop(target).transport == transport
     assert (relay.known_address(target) is None) == (listener > 0)
+    relay.remember(target, here.listeners[0])
+    relay.leave_by = STREAM_LISTENERS
+    assert (relay.known_address(target) is None) == (listener != STREAM_LISTENERS)
 
 
 @pytest.mark.parametrize(
@@ -204,6 +210,21 @@ def test_each_address_and_path_has_its_own_branch(tmp_path):
     branches += [relay.branch(nat, 0), relay.branch(edge, 0)]
     assert len(set(branches)) == 5
     assert len({branch[23:31] for branch in branches}) == 1  # one loop hash
+
+
+def test_a_branch_stands_for_the_whole_request_as_it_came(tmp_path):
+    here = world(tmp_path)
+    routes = [f"Route: <sip:192.0.2.60;lr>, <sip:192.0.2.{n};lr>" for n in (61, 61, 62)]
+    first, redirected, routed = (relay_of(here, request(headers=each)) for each in routes)
+    redirected.redirect(b"sip:carol@example.com")
+    assert first.branch(TARGET, 0) == redirected.branch(TARGET, 0) != routed.branch(TARGET, 0)
+
+
+def test_who_has_no_tag_is_hidden_without_one(tmp_path):
+    relay = relay_of(world(tmp_path), parse(request().data.replace(b";tag=a", b"")))
+    relay.hide_caller()
+    shown = parse(relay.build(TARGET, b"z9hG4bKx", 0, 0)).named(b"From")
+    assert shown == [b'"Anonymous" <sip:anonymous@anonymous.invalid>']
 
 
 def test_ack_and_cancel_get_the_branch_of_their_invite(tmp_path):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from proxy.dialog.decoded import DialogRecord
@@ -67,10 +69,32 @@ def test_the_cookie_is_good_from_either_end_of_the_dialog(tmp_path):
     assert not prepare_routes(relay_of(here, parse(other_call)))
 
 
-@pytest.mark.parametrize("value", ["", "k", "k=", "k=0123456789abcdef"])
+@pytest.mark.parametrize("value", ["", "k", "k=", "k=0123456789abcdef", "k={}0"])
 def test_a_cookie_that_is_none(tmp_path, value):
+    here = world(tmp_path)
+    value = value.format(cookie_of(here, request()))
     headers = f"Route: <sip:192.0.2.100:5060;lr;{value}>" if value else f"Route: {OURS}"
-    assert not prepare_routes(relay_of(world(tmp_path), request("BYE", headers=headers)))
+    assert not prepare_routes(relay_of(here, request("BYE", headers=headers)))
+
+
+def test_two_entries_in_one_line_are_two_and_each_says_its_part(tmp_path):
+    here = world(tmp_path)
+    k = cookie_of(here, request())
+    ours = f"<sip:192.0.2.100:5060;lr;caller=a>, <sip:192.0.2.100:5060;lr;callee=b;k={k}>"
+    relay = relay_of(here, request("BYE", headers=f"Route: {ours}", to_tag="b"))
+    assert (prepare_routes(relay), relay.drop_routes) == (True, 2)
+    assert (b";caller=a" in relay.tokens, b";callee=b" in relay.tokens) == (True, True)
+
+
+@pytest.mark.parametrize(("mark", "host"), [("k=0123456789abcdef", 100), ("did=7.1", 2)])
+def test_a_strict_router_has_put_the_target_last_even_if_that_is_us(tmp_path, mark, host):
+    here = world(tmp_path)
+    last = f"sip:192.0.2.{host}:5060;lr;k={cookie_of(here, request())}"
+    uri = f"sip:192.0.2.100;lr;{mark}"
+    relay = relay_of(here, request("BYE", uri=uri, headers=f"Route: <{last}>", to_tag="b"))
+    prepare_routes(relay)
+    assert relay.request_uri == last.encode()
+    assert parse(relay.build(TARGET, b"z9hG4bKx", 0, 0)).named(b"Route") == []
 
 
 def test_a_strict_router_before_us_is_undone(tmp_path):
@@ -83,7 +107,9 @@ def test_a_strict_router_before_us_is_undone(tmp_path):
     assert relay.routes() == [THEIRS.encode()]
 
 
-@pytest.mark.parametrize("uri", ["sip:192.0.2.100", "sip:192.0.2.7;lr;k=0123456789abcdef"])
+@pytest.mark.parametrize(
+    "uri", ["sip:192.0.2.100", "sip:192.0.2.7;lr;k=0123456789abcdef", "sip:bob@192.0.2.100;k=1"]
+)
 def test_a_request_to_a_server_with_a_route_is_no_strict_router(tmp_path, uri):
     relay = relay_of(world(tmp_path), request(uri=uri, headers=f"Route: {THEIRS}"))
     assert not prepare_routes(relay)
@@ -124,6 +150,19 @@ def test_a_call_that_opensips_has_set_up_need_not_have_a_did(tmp_path, epoch, he
     assert flow.world.worker.dialogs.open(key).change(take_over)
     (line,) = flow.run(['dialog bob INFO swap=";did=[^;>]+;k=[0-9a-f]+ -> "'])
     assert line.startswith(heard)
+    (line,) = flow.run(['dialog bob INFO swap="Route: \\S+ -> Route: <sip:192.0.2.9;lr>"'])
+    assert line.startswith("bob <- 4"), "without a Route of ours it is any request"
+
+
+@pytest.mark.parametrize(("side", "from_caller"), [("alice", True), ("bob", False)])
+def test_a_call_is_known_by_its_did_under_another_secret(tmp_path, side, from_caller):
+    flow = Flow(tmp_path)
+    phones = [f"registered {name} 192.0.2.{n}:5060" for n, name in enumerate(("alice", "bob"), 1)]
+    flow.run(["world dialogs=99", *phones, "invite alice bob", "reply bob 200", "ack alice"])
+    bye = re.sub(rb";k=\w+>", f">, {OURS}".encode(), flow.phones[side].in_dialog("BYE"))
+    relay = relay_of(flow.world, parse(bye))
+    assert prepare_routes(relay)
+    assert (relay.did.decode(), relay.from_caller) == (flow.made["{did}"], from_caller)
 
 
 # -- Loops and spirals (RFC 3261 §16.3 step 4, RFC 5393) ------------------------------------------

@@ -13,6 +13,9 @@ from proxy.routing.server import Server, every
 from proxy.routing.timed_work import TimedWork
 from proxy.shm.named_words import NamedWords
 from proxy.shm.timed_runs import TimedRuns
+from tests.scenarios import policies
+from tests.scenarios.telephone import Telephone
+from workers.testing.fake_worker import address
 from workers.testing.policy_kit import PolicyKit
 
 
@@ -68,6 +71,13 @@ def test_it_knows_phones_calls_and_pipes(kit):
         return phones, server.lookup("sip:carol@example.com"), passed, server.profile_size("trunk")
 
     assert run(kit, work) == [([b"sip:bob@192.0.2.2:5060"], [], [True, False], 0)]
+
+
+def test_it_knows_phones_that_take_no_calls(kit):
+    bob = Telephone("bob", address("192.0.2.2:5060"))
+    kit.world.core.policy = policies.with_registrar(policies.mute)
+    kit.world.deliver(bob.register(headers="Allow: MESSAGE"), bob.at)
+    assert len(Server(kit.world.worker).lookup("sip:bob@example.com")) == 1
 
 
 def test_its_log_lines_name_no_call(kit):

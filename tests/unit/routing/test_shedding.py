@@ -28,7 +28,7 @@ KINDS = (OPTIONS, REGISTER, INVITE, OTHER, REFRESH)
 
 @pytest.fixture
 def world(tmp_path: Path) -> World:
-    return World(tmp_path)
+    return World(tmp_path, listeners=("192.0.2.100:5060", "192.0.2.100:5070"))
 
 
 @pytest.fixture
@@ -69,9 +69,9 @@ def test_new_work_is_refused_with_a_time_to_come_back(world, alice):
     press(world)
     seen = set()
     for _ in range(20):
-        [answer] = world.deliver(alice.request("OPTIONS", "sip:example.com"), ALICE)
+        [answer] = world.deliver(alice.request("OPTIONS", "sip:example.com"), ALICE, 1)
         assert answer.line == "503 Service Unavailable"
-        assert answer.to == ALICE
+        assert (answer.to, answer.listener) == (ALICE, 1)
         seen.add(int(answer.header("Retry-After") or ""))
     assert 10 <= min(seen) < max(seen) <= 20
     times = {come_back(world.worker.shedder, drawn) for drawn in range(99)}
@@ -137,7 +137,8 @@ def test_registered_phones_outrank_strangers(world, alice, bob):
     world.deliver(alice.register(), ALICE)
     press(world, refreshes=False)
     assert lines(world, alice, alice.register()) == ["200 OK"]
-    assert lines(world, bob, bob.register()) == ["503 Service Unavailable"]
+    for_bob = bob.register().replace(b"From: <sip:bob", b"From: <sip:alice")
+    assert lines(world, bob, for_bob) == ["503 Service Unavailable"]
     assert lines(world, bob, bob.request("INVITE", "sip:alice@example.com"))[0].startswith("503")
 
 

@@ -74,7 +74,7 @@ def test_it_never_runs_twice_at_a_time(kit):
 @pytest.mark.parametrize(
     ("text", "told"),
     [
-        ("@every(0)\nasync def x(server): pass", "takes 1 to"),
+        ("@every(0.9)\nasync def x(server): pass", "takes 1 to"),
         ("@every(2592001)\nasync def x(server): pass", "takes 1 to"),
         ("@every(5)\ndef x(server): pass", "stands before an `async def`"),
         ("\n".join(f"@every(5)\nasync def x{n}(s): pass" for n in range(33)), "more than 32"),

@@ -504,6 +504,7 @@ def test_what_cannot_be_parsed_again_is_not_acknowledged_but_ends():
     bench.hear(answer(486))
     assert bench.user.notes == [("486", 0.0)]
     bench.to(32)
+    assert bench.sent == [datagram]
     assert bench.empty
 
 
@@ -518,3 +519,13 @@ def test_a_server_transaction_is_tallied_once_by_what_it_sent():
     assert bench.respond(200)
     assert bench.respond(200)  # that of another phone
     assert tallies(bench) == {2: 1}
+
+
+@pytest.mark.parametrize(("method", "status"), [("INVITE", 200), ("BYE", 200), ("INVITE", 180)])
+def test_what_is_never_sent_again_is_not_kept(method, status):
+    bench = Bench()
+    client = bench.call(method)
+    bench.hear(answer(status, method))
+    if status < 200:
+        bench.layer.abandon(client)
+    assert client.datagram == b""

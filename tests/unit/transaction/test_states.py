@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from proxy.constants import BRANCH_BYTES
 from proxy.routing.signing.signer import Signer
 from proxy.sip.message import Message, parse
 from proxy.transaction.matching import Matched, Matching, server_key
@@ -116,6 +117,21 @@ def test_branches_of_ours_are_found_and_spread():
     short = Matched()
     known.enter("CANCEL", b"z9hG4bK1", short)
     assert known.find("CANCEL", b"z9hG4bK1") is short
+
+
+def test_who_leaves_the_middle_of_a_chain_takes_nobody_along():
+    known, ones = Matching(16), [Matched() for _ in range(3)]
+    for one in ones:
+        known.enter("BYE", b"a", one)
+    known.leave(ones[1])
+    assert known.everything() == [ones[2], ones[0]]
+
+
+def test_keys_of_others_are_placed_by_all_of_their_bytes():
+    """Or a sender could make one chain of all."""
+    known = Matching(16)
+    keys = [b"%0*d" % (BRANCH_BYTES, number) for number in range(99)]
+    assert len({known.mark_of(key) for key in keys}) > 1
 
 
 # -- Timers fire at their moment, in their order, and never come back -----------------------------

@@ -1,0 +1,105 @@
+"""What belongs to no transaction goes where it would have gone with one (RFC 3261 §16.11)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from proxy.limits.bounds import SPIRALS
+from proxy.sip.address import Address
+from tests.scenarios.telephone import Telephone
+from tests.unit.routing.bench import CALLER, request, with_policy, world
+from workers.testing.fake_worker import address
+from workers.testing.policy_kit import PolicyKit
+
+OURS = ("192.0.2.100:5060", "198.51.100.1:5060")
+BOB = "sip:bob@198.51.100.2:5060"
+BEHIND_NAT = {"Contact": "<sip:bob@10.0.0.7>"}
+WANDERED = [f"192.0.2.100;branch=z9hG4bK{number}" for number in range(SPIRALS + 1)]
+
+
+def kit_of(folder: Path, profiles: list[str] | None = None) -> PolicyKit:
+    """Bob is on the side of the second listener."""
+    policy = "request.record_route()\nrequest.relay()"
+    return with_policy(folder, policy, listeners=OURS, profiles=profiles)
+
+
+@pytest.mark.parametrize("dies", [False, True])
+def test_a_caller_learns_where_a_callee_behind_a_nat_and_another_listener_is(tmp_path, dies):
+    kit = kit_of(tmp_path)
+    invite = kit.request("INVITE", BOB)[-1]
+    if dies:
+        kit.world.start_worker()
+    (answer,) = kit.answer(invite, 200, headers=BEHIND_NAT)
+    sent = kit.follow_up(answer, "ACK") + kit.follow_up(answer, "BYE")
+    assert [(each.to, each.listener) for each in sent] == [(invite.to, 1)] * 2
+
+
+@pytest.mark.parametrize(
+    ("method", "status", "profiles", "is_changed"),
+    [
+        ("UPDATE", 200, None, True),
+        ("UPDATE", 200, [], False),  # the record of the call knows it
+        ("UPDATE", 302, None, False),
+        ("OPTIONS", 200, None, False),
+    ],
+)
+def test_a_contact_within_a_call_is_changed_where_it_is_the_new_target(
+    tmp_path, method, status, profiles, is_changed
+):
+    kit = kit_of(tmp_path, profiles)
+    (answer,) = kit.answer(kit.request("INVITE", BOB)[-1], 200)
+    asked = kit.follow_up(answer, method)[-1]
+    asked.data = asked.data.replace(b"Record-Route", b"Unrecorded")
+    kit.world.start_worker()
+    (answer,) = kit.answer(asked, status, headers=BEHIND_NAT)
+    assert (answer.header("Contact") != BEHIND_NAT["Contact"]) == is_changed
+
+
+@pytest.mark.parametrize(
+    ("vias", "headers", "goes"),
+    [([], "", True), (WANDERED, "", False), ([], "Max-Breadth: 0", False)],
+)
+def test_an_ack_to_a_known_address_has_its_bounds_as_well(tmp_path, vias, headers, goes):
+    here = world(tmp_path)
+    cookie = here.worker.signer.route_cookie(b"c1", b"a").decode()
+    route, via = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>", "192.0.2.1;branch=z9hG4bKb"
+    assert here.deliver(request("ACK", headers=route, to_tag="b").data, CALLER)
+    ack = request("ACK", headers=f"{route}|{headers}", vias=(via, *vias), to_tag="b")
+    assert len(here.deliver(ack.data, CALLER)) == goes
+
+
+def test_the_ack_of_an_answer_of_ours_within_a_call_ends_here(tmp_path):
+    here = world(tmp_path)
+    cookie = here.worker.signer.route_cookie(b"c1", b"a").decode()
+    route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
+    tags = "b", here.worker.signer.own_tag(request()).decode()
+    sent = [here.deliver(request("ACK", headers=route, to_tag=tag).data, CALLER) for tag in tags]
+    assert [len(each) for each in sent] == [1, 0]
+
+
+def test_an_ack_to_a_name_says_its_breadth(tmp_path):
+    here = world(tmp_path)
+    here.names = {b"pc.example.org": (address("192.0.2.7:5060"),)}
+    bob = Telephone("bob", address("192.0.2.7:5060"))
+    for user in ("one", "two"):
+        here.deliver(bob.register(contact=f"<sip:{user}@pc.example.org>"), bob.at)
+    sent = here.deliver(request("ACK", uri="sip:bob@example.com").data, CALLER)
+    assert [each.header("Max-Breadth") for each in sent] == ["30", "30"]
+
+
+def test_a_cancel_goes_to_no_phone_that_takes_no_calls(tmp_path):
+    here, bob = world(tmp_path), Telephone("bob", address("192.0.2.2:5060"))
+    here.deliver(bob.register(headers="Allow: MESSAGE"), bob.at)
+    (sent,) = here.deliver(request("CANCEL", uri="sip:bob@example.com").data, CALLER)
+    assert sent.message.status == 481
+
+
+@pytest.mark.parametrize("host", [b"192.0.2.7", b"192.0.2.8"])
+def test_each_phone_of_a_user_may_hang_up_a_call_to_the_world(tmp_path, host):
+    here = world(tmp_path)
+    for at in ("192.0.2.7:5060", "192.0.2.8:5060"):
+        here.deliver(Telephone("alice", address(at)).register(call_id=at), address(at))
+    cancel = request("CANCEL", uri="sip:eve@198.51.100.9").data
+    assert [each.line[:6] for each in here.deliver(cancel, Address.parse(host, 5060))] == ["CANCEL"]
