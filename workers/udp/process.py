@@ -68,6 +68,7 @@ CALM_SECONDS = 1.0  # without a message, before it sleeps for longer
 REST_SECONDS = 0.5  # then; a second without a sign of life is a frozen server (health.py)
 LEARN_SECONDS = 20.0  # within the time that the supervisor gives a child to come up
 TAKE_OVER_SECONDS = 1.0  # the same for who takes a dead one's place, whose calls wait
+GLANCE_SECONDS = 0.005  # between two looks at name servers and engines, for who never sleeps
 LOOK_MS = 5
 MOST_WAITING = 1_000  # datagrams that other workers have handed over meanwhile
 
@@ -237,7 +238,7 @@ class UdpWorker:
         for fd in (child.stop_fd, child.parent_fd):
             self.poller.register(fd, select.EPOLLIN)
         self.tallies.take()
-        looked = -IDLE_SECONDS
+        looked, glance_at = -IDLE_SECONDS, 0.0
         self.learn()
         if not lifecycle.stand_by():
             return 0
@@ -254,9 +255,12 @@ class UdpWorker:
                 if not stays:
                     return self.leave()
                 loop.longest = self.rest_s()
-            if more:
-                continue
-            for fd, events in loop.rest(self.poller.poll):
+            ready = [] if more else loop.rest(self.poller.poll)
+            if self.worker.now >= glance_at and not ready and (more or not loop.inbox.empty):
+                # Under overload a queue stands for good, and nobody would ever ask epoll.
+                glance_at = self.worker.now + GLANCE_SECONDS
+                ready = self.poller.poll(0)
+            for fd, events in ready:
                 if fd == child.parent_fd:
                     return 0
                 if fd == child.stop_fd:

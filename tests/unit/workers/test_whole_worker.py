@@ -27,7 +27,7 @@ from proxy.tracing.traces import PAGE, Trace, encode
 from proxy.transaction.layer import TransactionUser
 from tests.unit.dialog.calling import invite, response
 from workers.child import Child
-from workers.internal_messages import InternalMessage
+from workers.internal_messages import InternalMessage, send_internal
 from workers.settings.node import ListenSettings
 from workers.settings.phones import RegistrarSettings
 from workers.settings.policy_script import compile_script
@@ -44,6 +44,7 @@ BYE = (
     b"From: <sip:b@example.com>;tag=b\r\nTo: <sip:a@example.com>;tag=a\r\n"
     b"Call-ID: of-before\r\nCSeq: 7 BYE\r\nMax-Forwards: 70\r\n\r\n"
 )
+BATCH = 64
 SOMEWHERE = Address.parse(b"192.0.2.2", 5060)
 REFUSES = b"async def on_request(request): request.reply(499)"
 SAYS_ALL = b"""
@@ -69,7 +70,8 @@ class Office:
         child.index, child.slot, child.lookups = 0, 3, None
         child.sockets, child.neighbours = [[ours.fileno()]], [[]]
         child.stop_fd, child.parent_fd = os.eventfd(0), os.eventfd(0)
-        for fd in (child.stop_fd, child.parent_fd):
+        child.inbox_eventfds[0] = os.eventfd(0, os.EFD_NONBLOCK)
+        for fd in (child.stop_fd, child.parent_fd, child.inbox_eventfds[0]):
             open.callback(os.close, fd)
         child.listeners = [Address.parse(b"127.0.0.1", ours.getsockname()[1])]
         child.script = compile_script(child.config.routing.script)
@@ -165,6 +167,32 @@ def test_it_serves_until_it_is_told_to_leave_or_its_supervisor_is_gone(office, i
     found = child.tables.location.count, office.counted(ids.DNS_QUERIES)
     assert found == ((200, 2) if is_told else (0, 0))
     assert worker.lifecycle.bell.poll(0) == [] or not is_told, "else it would never sleep again"
+
+
+@pytest.mark.parametrize("by_inbox", [False, True])
+def test_who_never_gets_to_sleep_hears_name_servers_and_engines_all_the_same(office, by_inbox):
+    """Under overload a queue stands for good; the calls that are let in need those answers."""
+    worker, came, heard = office.worker, [], []
+
+    def another_comes(*_: object) -> bool:
+        came.append(None)
+        if not heard and len(came) < 20 * BATCH:
+            send_internal(office.child, 0, 99, b"") if by_inbox else office.phone.send(b"SIP/2.0")
+        return True
+
+    def hear(fd: int, events: int) -> None:
+        heard.append((fd, len(came) < 20 * BATCH))
+        os.eventfd_write(office.child.parent_fd, os.eventfd_read(fd))
+
+    worker.hear = hear
+    worker.worker.internal_messages[99] = another_comes
+    worker.loop.sockets[0].siblings = SimpleNamespace(takes=another_comes)
+    worker.watch(server := os.eventfd(1), True, False)
+    office.order(WorkerCommand.SERVE)
+    for _ in range(BATCH):
+        another_comes()
+    assert (worker.serve(), heard) == (0, [(server, True)])
+    os.close(server)
 
 
 def test_a_name_server_that_is_not_running_is_given_up_at_once(child):
