@@ -201,7 +201,7 @@ class Resolver:
         if running is not None:
             running.callbacks.append(callback)
             return
-        if self._closed or len(self.waiting) >= self._limit:
+        if self._closed:
             self.refused += 1
             callback(Located((), FULL))
             return
@@ -209,7 +209,7 @@ class Resolver:
         running = _Running(hop, search, self._clock() + self._deadline)
         running.callbacks.append(callback)
         self.running[hop] = running
-        self._step(running, None)
+        self._step(running, None, may_ask=len(self.waiting) < self._limit)
         self._deliver()
 
     def process(self, fd: int, readable: bool, writable: bool) -> None:
@@ -243,13 +243,19 @@ class Resolver:
         self._asked_at.clear()
         self._close_channel()
 
-    def _step(self, running: _Running, answers: tuple[DnsAnswer, ...] | None) -> None:
-        """Run the search until it waits for an answer or is over."""
+    def _step(
+        self, running: _Running, answers: tuple[DnsAnswer, ...] | None, may_ask: bool = True
+    ) -> None:
+        """Run the search until it waits for an answer or is over; what is remembered is free."""
         while True:
             try:
                 queries = next(running.search) if answers is None else running.search.send(answers)
             except StopIteration as end:
                 self._finish(running, end.value)
+                return
+            if not may_ask and any(self._cache.get(q, self._clock()) is None for q in queries):
+                self.refused += 1
+                self._finish(running, Located((), FULL))
                 return
             self._ask(running, queries)
             if running.missing:

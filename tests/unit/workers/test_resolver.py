@@ -376,6 +376,17 @@ def test_open_questions_are_bounded(server, make_loop):
     assert sum(bool(located.targets) for located in loop.found) == 10
 
 
+def test_what_is_remembered_is_found_however_many_questions_are_open(server, make_loop):
+    """Else calls to a domain whose servers are silent would keep all others from their carrier."""
+    loop = make_loop(outstanding=1, timeout=30.0, families=(4, 6))
+    server.zone, server.silent = {("gw.example", "A"): ["192.0.2.1"]}, {"slow.example"}
+    assert loop.resolve(b"gw.example", 5060)
+    loop.resolver.resolve(b"slow.example", 5060, b"", lambda _: None)
+    assert loop.resolve(b"gw.example", 5070) == [b"192.0.2.1:5070"]
+    assert (loop.resolve(b"gw.example"), loop.failure) == ([], "too many DNS questions are open")
+    assert (loop.resolver.refused, loop.resolver.outstanding) == (1, 2)
+
+
 def test_no_question_for_what_is_known(server, tmp_path, make_loop):
     hosts = tmp_path / "hosts"
     hosts.write_text("127.0.0.1 localhost\n192.0.2.9 SBC sbc.lan # ours\n2001:db8::9 sbc\n")
