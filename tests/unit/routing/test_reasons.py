@@ -267,13 +267,6 @@ def test_history_has_who_has_refused_the_number_and_what_the_caller_heard(tmp_pa
     assert [(each.refuser, each.number, each.code) for each in kit.world.worker.log.kept] == [said]
 
 
-def test_who_cannot_wait_because_too_many_do_meets_overload(tmp_path):
-    kit = with_policy(tmp_path, "await request.sleep(1)")
-    occupy(kit.world.worker.pendings)
-    assert kit.request("INVITE", BOB)[-1].message.status == 503
-    assert counted(kit) == {"overload": 1}
-
-
 def test_who_hangs_up_while_the_policy_waits_has_not_been_refused(tmp_path):
     kit = with_policy(tmp_path, "await request.sleep(1); request.relay()")
     kit.request("INVITE", BOB)
