@@ -296,7 +296,10 @@ class UdpWorker:
         else:
             # An error, such as "nobody there", is taken by reading.
             readable, writable = bool(events & ~select.EPOLLOUT), bool(events & select.EPOLLOUT)
-            self.resolver.process(fd, readable, writable)
+            try:
+                self.resolver.process(fd, readable, writable)
+            except Exception as error:  # noqa: BLE001 - one request must not end a worker
+                self.loop.core.survive(error)
 
     def learn(self) -> None:
         """Before it is up: let what the database says come in. What is sent to us has to wait."""

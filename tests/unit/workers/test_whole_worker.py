@@ -195,6 +195,12 @@ def test_who_never_gets_to_sleep_hears_name_servers_and_engines_all_the_same(off
     os.close(server)
 
 
+def test_a_mistake_in_who_has_waited_for_a_name_server_does_not_end_the_worker(office):
+    office.worker.resolver.process = lambda *_: 1 / 0
+    office.worker.hear(99_999, select.EPOLLIN)
+    assert office.counted(ids.INTERNAL_ERRORS) == 1
+
+
 def test_a_name_server_that_is_not_running_is_given_up_at_once(child):
     """The kernel tells that as an error of the socket, again and again until it is read."""
     settings = ResolverSettings.model_validate({"nameservers": [f"127.0.0.1:{free_port()}"]})
