@@ -38,6 +38,7 @@ OTHERS: Final = (
     ids.COMMIT_CONFLICTS,
 )
 COUNTERS: Final = (*(counter for _, counter in LAYER), *OTHERS)
+WRAP: Final = 1 << 32  # where the kernel's count of a socket's drops begins anew
 
 
 class Tallies:
@@ -72,7 +73,8 @@ class Tallies:
         )
         if self._drops_before is not None:
             unread = counters.get(ids.SHED_UNREAD)  # dropped because the worker wanted it
-            counters.set(ids.RECEIVE_DROPS, self._drops() - self._drops_before - unread)
+            more = self._drops() - self._drops_before - unread - counters.get(ids.RECEIVE_DROPS)
+            counters.add(ids.RECEIVE_DROPS, (more + WRAP // 2) % WRAP - WRAP // 2)
 
     def answer_for_sockets(self, drops_before: int | None) -> int:
         """Count from now on what the kernel drops; what it had dropped before this row's first.

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import socket
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -123,6 +125,19 @@ def test_differences_are_added_and_gauges_set(child):
         "sipherd:corrupt_records": 7,
         "sipherd:commit_conflicts": 8,
     }
+
+
+def test_drops_are_counted_on_where_the_kernel_begins_anew(counters):
+    """It has 32 bits for each socket, and sockets outlive workers."""
+    counted, found = [2**32 - 5, 30], []
+    sockets: Any = [SimpleNamespace(drops=lambda n=n: counted[n]) for n in (0, 1)]
+    layer, resolver = TransactionLayer(TimerConfig(), 100), Resolver(hosts_file="/dev/null")
+    tallies = Tallies(counters, layer, resolver, Faults(), sockets)
+    tallies.answer_for_sockets(None)
+    for counted[:] in ((2**32 - 1, 40), (6, 40), (2**30, 50)):
+        tallies.take()
+        found.append(counters.get(ids.RECEIVE_DROPS))
+    assert found == [14, 21, 2**30 + 25]
 
 
 @pytest.mark.compiled
