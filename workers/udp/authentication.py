@@ -68,6 +68,8 @@ class Lists:
         self.serves = False
         self.taken: dict[int, int] = {}  # hashes of those in use
         self.being_taken: set[int] = set()
+        self.readings = 0  # of lists, by this worker
+        self.published: dict[int, int] = {}  # which of them was the last of each list
 
     def tick(self) -> None:
         """Once a second, while serving: ask for what is due, take over what is new."""
@@ -160,11 +162,15 @@ class Lists:
             self.do(self.publish(number, fetched.rows))
 
     def publish(self, number: int, rows: list[Row]) -> Iterator[None]:
-        """Let all workers have a list."""
+        """Let all workers have a list, unless a later reading of it has been quicker."""
+        reading = self.readings = self.readings + 1
         data = [len(rows).to_bytes(4, "little")]
         for place in range(0, len(rows), ROWS_OF_A_STEP):
             data.append(packed(rows[place : place + ROWS_OF_A_STEP]))
             yield
+        if reading < self.published.get(number, 0):
+            return
+        self.published[number] = reading
         try:
             page, place = self.tables.list_in(number)
             page.publish_packed(place, b"".join(data))

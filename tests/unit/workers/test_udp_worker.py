@@ -30,7 +30,7 @@ from proxy.shm.worker_table import WorkerCommand, WorkerPhase, WorkerTable
 from proxy.sip.address import Address
 from proxy.sip.message import parse
 from proxy.sip.scanner import call_id_hash, hash_call_id
-from proxy.storage.kinds import Kind, decode_question
+from proxy.storage.kinds import Kind, Status, decode_question
 from proxy.transaction.states import State
 from tests.scenarios.telephone import Telephone
 from tests.unit.workers.test_live_settings import with_one
@@ -48,6 +48,7 @@ from workers.settings.storage import DialogSettings
 from workers.tables.shared_files import open_tables
 from workers.tables.users import ADDRESSES, DOMAINS
 from workers.testing.fake_worker import FakeWorker
+from workers.udp.authentication import ROWS_OF_A_STEP
 from workers.udp.event_loop import IDLE_SECONDS
 from workers.udp.gateways import GatewayFollower
 from workers.udp.inheritance import SWEEP_S, Inheritance
@@ -491,6 +492,19 @@ def test_a_reload_forgets_no_domain_of_the_database(child, tmp_path):
         child.tables.access.lists.publish(DOMAINS, [])
         office.worker.loop.let_time_pass(worker.now + 2.0)
         assert not worker.identity.domains.serves(b"new.example"), "it looks each second"
+
+
+def test_of_two_readings_of_a_list_the_later_one_holds(child, tmp_path):
+    """Though the first is longer, and is published in steps."""
+    storage = {"urls": ["sqlite:///x.db"]}
+    with office_with(child, tmp_path / "own", storage=storage, auth={"enabled": True}) as office:
+        worker, lists = office.worker.worker, office.worker.access
+        lists.tick()
+        for rows in ([[b"old.example", None, b"0"]] * (ROWS_OF_A_STEP + 1), []):
+            lists.loaded(DOMAINS, SimpleNamespace(status=Status.ANSWERED, rows=rows))
+        for step in range(1, 4):
+            worker.layer.timers.fire_due(worker.now + step)
+        assert child.tables.access.lists.read(DOMAINS)[1] == []
 
 
 def test_work_by_the_clock_with_a_tag_is_done_by_the_node_that_has_it(child):
