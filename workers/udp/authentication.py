@@ -65,6 +65,7 @@ class Lists:
         self.load_at = dict.fromkeys(LIST_KINDS, 0.0 if child.first else float("inf"))
         self.look_at = 0.0
         self.has_looked = False
+        self.hashes: tuple[bool, bool, bool] | None = None  # which of them any user has
         self.serves = False
         self.taken: dict[int, int] = {}  # hashes of those in use
         self.being_taken: set[int] = set()
@@ -115,9 +116,15 @@ class Lists:
             self.look_at = self.worker.now + RETRY_SECONDS
             return
         self.has_looked = True
-        if found.rows and self.worker.authentication is not None:
+        if found.rows:
             sha256, sha512_256 = (field in (b"1", b"True") for field in found.rows[0])
-            self.worker.authentication.offer((True, sha256, sha512_256))
+            self.hashes = True, sha256, sha512_256
+            self.offer()
+
+    def offer(self) -> None:
+        """Let phones be offered what the database has said last."""
+        if self.hashes is not None and self.worker.authentication is not None:
+            self.worker.authentication.offer(self.hashes)
 
     def refresh(self) -> None:
         """Take over what somebody has published."""
@@ -138,6 +145,7 @@ class Lists:
     def begin_anew(self) -> None:
         """Take over the domains, by objects that are new, and have all lists read once more."""
         self.seen[DOMAINS] = 0
+        self.offer()
         self.look_at = self.worker.now
         if self.child.first:
             self.load_at = dict.fromkeys(LIST_KINDS, self.worker.now)

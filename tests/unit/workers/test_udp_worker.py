@@ -28,6 +28,7 @@ from proxy.shm.cluster_page import ClusterPage
 from proxy.shm.gateway_table import DOWN
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase, WorkerTable
 from proxy.sip.address import Address
+from proxy.sip.digest_algorithms import MD5
 from proxy.sip.message import parse
 from proxy.sip.scanner import call_id_hash, hash_call_id
 from proxy.storage.kinds import Kind, Status, decode_question
@@ -492,6 +493,16 @@ def test_a_reload_forgets_no_domain_of_the_database(child, tmp_path):
         child.tables.access.lists.publish(DOMAINS, [])
         office.worker.loop.let_time_pass(worker.now + 2.0)
         assert not worker.identity.domains.serves(b"new.example"), "it looks each second"
+
+
+def test_no_reload_offers_a_hash_that_no_user_has(child, tmp_path):
+    """The database may be slow to say it once more, or away."""
+    storage = {"urls": ["sqlite:///x.db"]}
+    with office_with(child, tmp_path / "own", storage=storage, auth={"enabled": True}) as office:
+        answer = SimpleNamespace(status=Status.ANSWERED, rows=[[b"0", b"0"]])
+        office.worker.access.looked(SimpleNamespace(result=answer))
+        child.prepare(child)()
+        assert office.worker.worker.authentication.offered == (MD5,)
 
 
 def test_of_two_readings_of_a_list_the_later_one_holds(child, tmp_path):
