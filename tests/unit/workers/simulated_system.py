@@ -135,7 +135,7 @@ class Property:
         self.tables = SimpleNamespace(
             reloads=Page.create(),
             slots=self.rows,
-            location=SimpleNamespace(count=0, capacity=10, gauges=lambda: (0, 0)),
+            location=SimpleNamespace(count=0, capacity=10, gauges=lambda: (0, 7)),
             close=lambda clean: self.closed.append(clean),
             places=WorkerTable.create(None),
             shards=Shards.create(None, 2),

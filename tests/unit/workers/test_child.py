@@ -59,6 +59,7 @@ def decisions(exit: Exit, where: Slot, times: list[float]) -> list[float | str]:
         (SEGV, slot(), 0.1, [0] * 5 + WAITS),
         (left(0), slot(), 0.1, [0] * 5 + WAITS),
         (SEGV, slot(), 2.0, [0] * 5 + WAITS),
+        (SEGV, slot(up=False), 9.0, [0, *WAITS]),  # for longer than a good while
         (SEGV, slot(), 2.5, [0] * 20),  # five in ten seconds
         (left(ExitCode.BOOT_FAILED), slot(up=False), 0.1, [0, *WAITS]),
         (SEGV, slot(up=False, hung=True), 0.1, [0, *WAITS]),

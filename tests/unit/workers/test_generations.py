@@ -14,11 +14,13 @@ import pytest
 
 from proxy.shm.worker_table import PLACES, WorkerCommand, WorkerPhase
 from tests.unit.workers.simulated_system import System
+from tests.unit.workers.test_resources import is_open
 from workers.revision import ConfigRevision
 from workers.settings.node import ListenSettings
 from workers.settings.value_types import Endpoint
-from workers.supervisor.generations import MOST_LEAVING
-from workers.supervisor.slots import GenerationStep
+from workers.supervisor.generations import MOST_LEAVING, Generations
+from workers.supervisor.process import WATCH_S
+from workers.supervisor.slots import Children, GenerationStep
 
 OTHER: Final = Endpoint("127.0.0.2", 5060)
 
@@ -103,6 +105,28 @@ def test_a_reload_without_a_number_keeps_what_was_asked_for_by_signal(system):
     assert system.said("workers serve") == 1
 
 
+@pytest.mark.parametrize(("count", "last"), [(2, "reloaded"), (3, "workers gone")])
+def test_a_reload_goes_on_as_soon_as_the_others_are_ready(system, count, last):
+    """They wake nobody: the supervisor has to look, oftener than for those that hang."""
+
+    def live() -> None:
+        system.live()
+        if system.said("reloaded") and system.generations.coming:
+            unread.append(system.machine.clock - waits[-1])
+        if system.property.done["all woken"]:  # by the offer
+            waits.append(system.machine.clock)
+        if system.said(last):
+            system.machine.signals.append(signal.SIGQUIT)
+
+    waits: list[float] = []
+    unread: list[float] = [0.0]
+    system.verdict = revision(count, *system.generations.serving.endpoints)
+    system.machine.at_each_wait = live
+    assert system.run(system.send(signal.SIGHUP)) == 0
+    assert len(places_of(system)) == count
+    assert (waits[-1] - waits[0] < WATCH_S, max(unread) < 0.01) == (True, True)
+
+
 def test_a_storm_of_signals_leaves_few_generations(system):
     system.calls = dict.fromkeys(range(PLACES), 1)
     most = 0
@@ -115,14 +139,58 @@ def test_a_storm_of_signals_leaves_few_generations(system):
     storm = [system.send(signal.SIGTTIN), *pause, system.send(signal.SIGTTOU), *pause] * 20
     assert system.run(*storm, system.send(signal.SIGTERM)) == 0
     assert most == MOST_LEAVING
-    assert system.said("workers gone") >= 20
+    gone = [line for line in system.property.said if line.startswith("workers gone")]
+    assert gone[:20] == [f"workers gone {{'generation': {n}}}" for n in range(1, 21)]
 
 
 def test_a_new_generation_begins_where_as_many_workers_as_there_may_be_have_room(system):
     generations = system.generations
-    for others, is_idle in ((126, True), (127, False)):  # of 192 places two are taken, and 64 asked
-        generations.leaving = [SimpleNamespace(slots=range(others))]
+    # Of 192 places two are taken, and 64 asked.
+    for others, is_idle in (([126], True), ([127], False), ([1] * 7, True), ([1] * 8, False)):
+        generations.leaving = [SimpleNamespace(slots=range(count)) for count in others]
         assert generations.idle == is_idle
+
+
+def test_old_workers_read_on_at_every_address_that_the_new_ones_have_not(system):
+    def reload(*hosts: int) -> list[Any]:
+        wanted = revision(1, *(Endpoint(f"127.0.0.{host}", 5060) for host in hosts))
+        write = lambda: setattr(system, "verdict", wanted)  # noqa: E731
+        look = lambda: read.append(system.places.listeners(2))  # noqa: E731
+        return [write, system.send(signal.SIGHUP), *system.passes(2), look]
+
+    read: list[int] = []
+    system.calls = dict.fromkeys(range(PLACES), 1)
+    assert system.run(*reload(2, 3, 4), *reload(3), *reload(4), system.send(signal.SIGQUIT)) == 0
+    assert read[1:] == [0b101, 0b001]
+
+
+def test_new_workers_are_not_ready_while_one_of_them_is_dead(system):
+    generations = system.generations
+    generations.renew("a reload", 2, (OTHER,), hold=True)
+    system.live()
+    generations.tick(1e6)
+    assert generations.ready, "and are not given up for waiting"
+    generations.coming.slots[1].pid = 0
+    assert not generations.ready
+
+
+def test_a_program_that_takes_over_counts_on_from_workers_that_were_given_up(system):
+    generations = system.generations
+    generations.renew("a signal", 3, (OTHER,))
+    generations.abandon("they fail")
+    family = Children(system.supervisor.slots, generations.all)
+    after = Generations(system.property, system.machine, family, id)
+    assert (after.wanted, after.serving.number) == (2, 1)
+    after.renew("upgrade", 1, (OTHER,))
+    assert after.coming.number == 3
+
+
+def test_workers_that_are_gone_leave_no_descriptor(system):
+    fds: list[int] = []
+    note = lambda: fds.extend(system.world.stop_fds)  # noqa: E731
+    more, stop = system.send(signal.SIGTTIN), system.send(signal.SIGTERM)
+    assert system.run(note, more, *system.passes(3), stop) == 0
+    assert [*map(is_open, fds)] == [True, False, False]
 
 
 def test_term_waits_for_what_is_under_way_and_not_longer_than_it_may():

@@ -7,12 +7,14 @@ you decide whether it is right.
 
 from __future__ import annotations
 
+import errno
 import marshal
 import os
 import re
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from textwrap import wrap
 from types import SimpleNamespace
@@ -30,7 +32,7 @@ from workers.settings.node import ListenSettings
 from workers.settings.value_types import Endpoint
 from workers.supervisor import upgrade
 from workers.supervisor.process import Stage
-from workers.supervisor.slots import Slot
+from workers.supervisor.slots import Children, Slot
 from workers.supervisor.upgrade_state import Program
 from workers.version import FOLDER, VERSION
 
@@ -92,6 +94,7 @@ class Life(System):
         self.busy: set[int] = set()  # generations whose workers live, and read no orders
         self.broken: set[str] = set()  # titles of processes of this program that cannot start
         self.found = ""  # the version of the program that is there now
+        self.is_gone = False
         held, machine, rows = self.property, self.machine, self.property.rows
         for name in HELD:
             setattr(held, name, getattr(Noted(held, HELD, self.note), name))
@@ -253,6 +256,22 @@ class Life(System):
         config.workers = SimpleNamespace(**vars(config.workers) | said)
         self.verdict = ConfigRevision(config, marshal.dumps("policy"))  # type: ignore[arg-type]
 
+    def let_start(self, count: str, host: str) -> None:
+        """This program has found such files; who is no worker holds connections."""
+        self.let_files(count, host)
+        self.property.config = self.verdict.config
+        self.slots[0].spec = replace(self.slots[0].spec, role="streams")
+
+    def let_vanish(self) -> None:
+        """The program is gone between its trial and the exec."""
+        self.is_gone = True
+
+    def become(self, program: Program, state: list[str], environment: dict[str, str]) -> NoReturn:
+        assert environment is self.property.manager.environment
+        if self.is_gone:
+            raise FileNotFoundError(errno.ENOENT, "")
+        over(self, "become", program, *state)
+
     def let_program(self, version: str) -> None:
         """It is there, and can take over."""
         self.found = version
@@ -283,16 +302,21 @@ def over(life: Life, *words: object) -> NoReturn:
     raise Over
 
 
+def state_of(_: object, family: Children, reload_asked: bool) -> list[str]:
+    """What is handed over, in words."""
+    living = [[slot.title for slot in each.living] for each in family.generations]
+    return ["with", ", ".join(map(shown, living)), *["and reload"] * reload_asked]
+
+
 @pytest.fixture
 def life(monkeypatch: pytest.MonkeyPatch) -> Iterator[Life]:
     life = Life()
     life.property.lineage.command = "the program that is there"  # type: ignore[assignment]
     monkeypatch.setattr("workers.supervisor.reload.changes", lambda old, new: [])
-    monkeypatch.setattr(upgrade, "state_of", lambda *held: ["and reload"] * held[-1])
+    monkeypatch.setattr(upgrade, "state_of", state_of)
     monkeypatch.setattr(upgrade, "returned", lambda state, *_: state)
     monkeypatch.setattr(upgrade, "end_permission", lambda: life.note("end permission"))
-    become = lambda program, state, _: over(life, "become", program, *state)  # noqa: E731
-    monkeypatch.setattr(upgrade, "hand_over", become)
+    monkeypatch.setattr(upgrade, "hand_over", life.become)
     yield life
     life.world.close()
 

@@ -32,7 +32,7 @@ from workers.supervisor.reload import (
 from workers.supervisor.resources import Resources
 from workers.supervisor.slots import FOREVER, Exit, Slot
 from workers.supervisor.systemd import ServiceManager
-from workers.supervisor.trial import NO_MEMORY, be_trial
+from workers.supervisor.trial import NO_MEMORY, SAID_BYTES, be_trial
 from workers.supervisor.upgrade import Upgrade
 from workers.supervisor.upgrade_state import ProgramHistory
 
@@ -53,7 +53,7 @@ class World:
         self.said: list[tuple[str, dict[str, object]]] = []
         self.killed: list[int] = []
         self.hurried: list[int] = []
-        self.nice = 0
+        self.nice = 7
         self.fork_fails = False
         say = lambda event, **fields: self.said.append((event, fields))  # noqa: E731
         self.log = SimpleNamespace(notice=say, warning=say, error=say)
@@ -82,6 +82,7 @@ class World:
         if self.fork_fails:
             raise OSError(11, "Resource temporarily unavailable")
         self.trials += 1
+        assert child.args[0].args == (self.board, self.config, self.script, self.nice)
         self.said_by_trial = os.dup(child.args[1])
         return 77
 
@@ -253,6 +254,25 @@ def test_one_of_a_program_before_is_not_asked():
     world.tried(ConfigRevision(OLD, NEW_CODE))
     world.answers(world.children[0])
     assert world.said[-1][0] == "reloaded"  # it ends with the calls that it has
+    world.slots[1].leaving, world.slots[1].pid = False, 0
+    world.tried(ConfigRevision(NEW, NEW_CODE))
+    world.answers(world.children[0])
+    assert world.said[-1][0] == "reloaded"  # its successor will be ours
+    assert ReloadOutcome.read(world.tables.reloads)[:3] == (4, 4, 5)
+
+
+def test_the_same_policy_in_other_bytes_is_no_change():
+    world = World()
+    world.tried(ConfigRevision(OLD, marshal.dumps("policy", 2)))
+    world.answers()
+    assert world.said == [("reloaded", {"edition": 2, "changed": "nothing"})]
+
+
+def test_what_the_system_refuses_on_the_way_refuses_the_reload():
+    world = World()
+    world.wake_all = partial(os.close, -1)
+    world.tried(ConfigRevision(NEW, CODE))
+    assert (world.reasons, world.config) == (["Bad file descriptor"], OLD)
 
 
 def test_who_is_forked_while_an_offer_is_open_answers_it():
@@ -269,6 +289,14 @@ def test_who_is_forked_while_an_offer_is_open_answers_it():
     assert world.board.holds == 2
     reborn.look()
     assert reborn.config == NEW
+
+
+def test_a_place_without_a_process_is_not_waited_for():
+    world = World()
+    world.slots[1].pid = 0
+    world.tried(ConfigRevision(NEW, CODE))
+    world.answers(world.children[0])
+    assert world.config == NEW
 
 
 def test_who_is_forked_after_an_offer_begins_with_what_holds():
@@ -311,8 +339,8 @@ def test_an_offer_that_follows_a_refused_one_is_another():
     [
         (
             ExitCode.CONFIG_ERROR,
-            b"x.toml:3: no.\nx.toml:4: no.\n",
-            ["x.toml:3: no.", "x.toml:4: no."],
+            b"x.toml:3: no.\n\n  x.toml:4: cut \xc3\n",
+            ["x.toml:3: no.", "x.toml:4: cut \ufffd"],
         ),
         (ExitCode.CONFIG_ERROR, b"", ["trying it ended by exit status 4 (config error)"]),
         (ExitCode.CRASHED, b"", ["trying it ended by exit status 1 (crashed)"]),
@@ -321,8 +349,9 @@ def test_an_offer_that_follows_a_refused_one_is_another():
 )
 def test_a_trial_that_fails_is_told(status, said, reasons):
     world = World()
+    before = {*os.listdir("/proc/self/fd")}
     world.tried(None, status, said)
-    assert world.reasons == reasons
+    assert (world.reasons, {*os.listdir("/proc/self/fd")} - before) == (reasons, set())
     assert world.board.offered == 1
 
 
@@ -335,6 +364,9 @@ def test_who_waits_for_a_reload_is_told_of_the_first_mistakes():
     refused = ReloadOutcome.read(world.tables.reloads).refused
     assert [each[:2] for each in refused] == [*(f"{n}x" for n in range(MISTAKES_TOLD))]
     assert {len(each) for each in refused} == {MISTAKE_CHARACTERS}
+    assert [len(each) for each in world.reasons] == [2_001] * MISTAKES_TOLD, (
+        "the log has them whole"
+    )
 
 
 @pytest.mark.parametrize(
@@ -342,7 +374,10 @@ def test_who_waits_for_a_reload_is_told_of_the_first_mistakes():
     [
         (MemoryError(), NO_MEMORY, ""),
         (SystemError("?"), ExitCode.CONFIG_ERROR, "SystemError('?') while it was tried."),
+        (SystemExit(0), ExitCode.CONFIG_ERROR, "SystemExit(0) while it was tried."),
         (ConfigError(["x.toml:3: no\n."]), ExitCode.CONFIG_ERROR, "x.toml:3: no ."),
+        (ConfigError(["\udcff", *"abcdefghij"]), ExitCode.CONFIG_ERROR, "\n".join("?abcdefghi")),
+        (ConfigError(["x" * SAID_BYTES + "y"]), ExitCode.CONFIG_ERROR, "x"),
     ],
 )
 @pytest.mark.parametrize("where", ["memory.bound", "read_revision"])
@@ -354,12 +389,12 @@ def test_whatever_fails_in_a_trial_is_a_verdict(where, error, status, said, monk
     for name in ("signal.alarm", "memory.bound"):
         monkeypatch.setattr(f"workers.supervisor.reload.{name}", lambda *args: None)
     monkeypatch.setattr(f"workers.supervisor.reload.{where}", failing)
-    read, write = os.pipe()
+    os.set_blocking(write := os.memfd_create("said"), False)
     work = partial(try_files, RevisionBoard(), OLD, b"", 0)
     assert be_trial(work, write) == status
+    assert os.get_blocking(write), "a program that says much is held up, and does not fail"
+    assert os.pread(write, 2 * SAID_BYTES, 0).decode().endswith(said)
     os.close(write)
-    with os.fdopen(read) as told:
-        assert told.read().endswith(said)
 
 
 def test_a_trial_is_bound_in_time_and_memory_and_goes_behind_all_others(monkeypatch):
@@ -407,7 +442,13 @@ def test_reloads_without_end_do_not_keep_an_upgrade_waiting(monkeypatch):
     world.trial_ends(Exit(77, ExitCode.CRASHED))
 
 
-def test_what_cannot_change_is_named():
+def test_what_cannot_change_is_named(tmp_path):
+    file = tmp_path / "a.toml"
+    file.write_text("")
+    running = load(file)
+    file.write_text("[node]\nid = 2\n")
+    with pytest.raises(ConfigError, match=r"a\.toml: \[node\] id cannot change"):
+        read_revision(running, CODE)
     other = Config.model_validate({"node": {"id": 2}, "location": {"capacity": 99}, "log": {}})
     assert moved(fixed(OLD), NEW) == []
     assert [sentence.split(" cannot")[0] for sentence in moved(fixed(OLD), other)] == [

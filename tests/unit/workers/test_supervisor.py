@@ -10,11 +10,12 @@ from typing import Any
 import pytest
 
 from tests.unit.workers.simulated_system import System, World
-from workers.child import ExitCode
+from workers.child import ChildSpec, ExitCode
 from workers.log_levels import FIRST_WORKER_ROW as FIRST_ROW
 from workers.supervisor import signals
-from workers.supervisor.process import FAULT_PAUSE_S, FAULTS_BORNE, FLUSH_S
-from workers.supervisor.slots import Exit
+from workers.supervisor.generations import first_children
+from workers.supervisor.process import FAULT_PAUSE_S, FAULTS_BORNE, FLUSH_S, Supervisor
+from workers.supervisor.slots import Children, Exit
 
 
 @pytest.fixture
@@ -34,6 +35,19 @@ def system() -> Iterator[System]:
 def test_its_own_signs_of_life_are_in_milliseconds(world):
     assert world.run(world.later(60.0)) == 0
     assert world.property.rows.beats[0] >= 160_000
+
+
+def test_whom_the_workers_wait_for_is_forked_before_them_and_all_others_after(world):
+    specs = [
+        ChildSpec("streams", int, count=2),
+        ChildSpec("worker", int, reads_sockets=True),
+        ChildSpec("storage", int, is_awaited=True),
+    ]
+    children = first_children(specs, ())
+    world.supervisor = Supervisor(children, world.property, world.machine)
+    world.supervisor._begin()
+    forked = [(slot.title, slot.row) for slot in sorted(children.slots, key=lambda slot: slot.pid)]
+    assert forked == [("storage", 3), ("worker 1", FIRST_ROW), ("streams 1", 1), ("streams 2", 2)]
 
 
 def test_it_serves_once_every_process_is_up(world):
@@ -71,6 +85,23 @@ def test_who_is_waited_for_does_not_keep_the_service_manager_waiting(world):
 
     assert world.run(kill, *[world.later(1.0)] * 4) == 0
     assert len(fed) == 2
+
+
+def test_a_worker_that_was_killed_after_its_time_is_not_replaced_nor_held_against_the_end(system):
+    """Neither is one whose successor had yet to be forked."""
+
+    def relapse() -> None:
+        system.supervisor.slots[1].failures.extend([system.machine.clock] * 7)
+        system.machine.end(system.world.pids[1], ExitCode.CRASHED)
+
+    system.lingering, system.calls = {1}, {1: 1}
+    more, stop = system.send(signal.SIGTTIN), system.send(signal.SIGTERM)
+    assert (
+        system.run(relapse, more, *system.passes(2), system.calls.clear, *system.passes(7), stop)
+        == 0
+    )
+    assert (system.machine.forks, system.machine.sent) == (3 + 3, [(1_001, signal.SIGKILL)])
+    assert system.property.closed == [True]
 
 
 def test_stopping_writes_every_stop_fd(world):
@@ -196,13 +227,48 @@ def test_the_start_is_told_again_if_that_failed(world, name):
     assert told == ["running"]
 
 
-def test_an_order_that_can_never_be_obeyed_stops_nothing_else(world):
+def test_what_can_never_be_dealt_with_is_dropped_and_stops_nothing_else(world):
     def hang_up() -> None:
         once(world, world.supervisor, "_on_signal", ValueError("?"), times=FAULTS_BORNE + 1)
         world.machine.signals = [signal.SIGHUP]
 
-    assert world.run(hang_up, *[lambda: None] * FAULTS_BORNE, world.later(1.0)) == 0
+    def end() -> None:
+        once(world, world.supervisor, "_on_exit", ValueError("?"), times=FAULTS_BORNE + 1)
+        world.machine.ended.append(Exit(world.pids[1], 1))
+
+    rest = [*[lambda: None] * FAULTS_BORNE, world.later(1.0)]
+    assert world.run(hang_up, *rest, end, *rest) == 0
     assert world.machine.forks == 3
+    failed = [line for line in world.property.said if line.startswith("supervisor goes on")]
+    assert len(failed) == 2 * (FAULTS_BORNE + 1), "each has had all its tries"
+
+
+def test_of_a_long_trace_the_end_is_told(world):
+    def dig(depth: int) -> None:
+        if not depth:
+            raise ValueError("the bottom")
+        (lambda: dig(depth - 1))()
+
+    with pytest.raises(ValueError, match="bottom") as caught:
+        dig(30)
+    world.supervisor._survive(caught.value)
+    assert 'raise ValueError("the bottom")' in world.property.said[0][-200:]
+
+
+def test_children_that_run_already_are_neither_forked_nor_announced_again(world):
+    """As after an upgrade, in which one of them has yet to come."""
+    slots, serving = world.supervisor.slots, world.supervisor.generations.serving
+    for slot in serving.slots:
+        slot.pid = world.machine.fork(int)
+    world.supervisor = Supervisor(Children(slots, [serving]), world.property, world.machine)
+    assert world.run() == 0
+    assert (world.machine.forks, world.property.done["sockets kept"]) == (2, 0)
+
+
+def test_patience_begins_anew_with_who_is_up_at_last(world):
+    starting = [world.silent(1.0, FIRST_ROW)] * 20
+    world.machine.script = [*starting, world.all_up, *starting[:2], world.term, world.all_end]
+    assert (world.supervisor.run(), world.machine.sent) == (0, [])
 
 
 def test_tables_that_cannot_be_closed_do_not_keep_the_server_from_ending(world):
@@ -243,8 +309,10 @@ def test_nobody_is_missed_in_a_place_that_waits_for_its_next_process(world):
 
 
 def test_lines_that_a_slow_reader_has_left_are_tried_again_soon(world):
-    world.property.log_output.sink.waiting = True
+    sink = world.property.log_output.sink
+    sink.waiting, sink.flush = True, lambda: setattr(sink, "waiting", False)
     assert 0.0 < world.supervisor._timeout() <= FLUSH_S
+    assert (world.run(), sink.waiting) == (0, False)
 
 
 def test_a_turn_that_failed_is_followed_by_a_pause(world):
