@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import socket
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,15 +12,27 @@ import orjson
 import pytest
 
 from loadtests.machine.ports import free_port
-from proxy.limits.counters import LOG_LINES_DROPPED
+from proxy.errors import SipherdError
+from proxy.limits.counters import LOG_LINES_DROPPED, NAMES
+from proxy.shm.shards import SHARDS
+from proxy.sip.scanner import call_id_hash
+from tests.unit.workers.test_sockets import message_with
 from workers.child import ChildSpec
+from workers.log_levels import LEVELS
+from workers.settings.live import fixed
+from workers.settings.node import ListenSettings
 from workers.settings.sections import Config
-from workers.supervisor.generations import first_children
+from workers.settings.value_types import Endpoint
+from workers.supervisor import signals
+from workers.supervisor.generations import first_children, worker_slot
 from workers.supervisor.resources import LogOutput, Resources
+from workers.supervisor.slots import Generation, GenerationStep
+from workers.supervisor.sockets import kept_name, open_group
 from workers.supervisor.systemd import ServiceManager
 from workers.supervisor.upgrade_restore import adopt, state_of
 from workers.supervisor.upgrade_state import returned
 from workers.tables.folder import FolderInUse
+from workers.version import VERSION
 
 SPECS = [ChildSpec("streams", int), ChildSpec("udp worker", int, count=3, reads_sockets=True)]
 
@@ -49,17 +63,25 @@ def test_a_second_start_hears_of_the_running_server_and_not_of_its_addresses(hel
         Resources.open(held.config, held.log_output, ServiceManager(), {})
 
 
-def test_a_worker_keeps_its_share_and_knows_when_its_predecessor_was_alive(held, monkeypatch):
-    for name in (
-        "set_title",
-        "signals.enter_child",
-        "faulthandler.enable",
-        "faulthandler.register",
-    ):
-        monkeypatch.setattr(f"workers.supervisor.resources.{name}", lambda *_, **__: None)
+@pytest.fixture
+def asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[object, ...]]:
+    """What a child does to its process, which is that of the tests here."""
+    found: list[tuple[object, ...]] = []
+    faults = ("faulthandler.enable", "faulthandler.register")
+    for name in ("set_title", "signals.enter_child", *faults, "priority.restore_priority"):
+        note = lambda *words, name=name, **_: found.append((name, *words))  # noqa: E731
+        monkeypatch.setattr(f"workers.supervisor.resources.{name}", note)
+    return found
+
+
+def test_a_worker_keeps_its_share_and_knows_when_its_predecessor_was_alive(held, asked):
+    held.nice = 3
     family, (group,) = first_children(SPECS, held.config.listen.udp), held.groups.values()
     for each in family.slots:
-        held.open_slot(each), held.open_slot(each)
+        held.open_slot(each)
+        first = each.stop_fd
+        held.open_slot(each)
+        assert first == each.stop_fd or not is_open(first)
     slot, output = family.slots[2], held.log_output
     slot.ever_up, slot.heartbeat_at = True, 77.0
     ready = os.dup(held.ready[0])
@@ -70,25 +92,115 @@ def test_a_worker_keeps_its_share_and_knows_when_its_predecessor_was_alive(held,
     assert [*map(is_open, group.fds)] == [False, True, True]
     assert not any(map(is_open, (held.life[1], held.ready[0], output.pipe.reader)))
     assert [each.fd for each in held.streams.listeners] == [-1]
-    assert (child.lookups, child.clusterer) == (held.lookups, held.clusterer)
+    shared = "lookups clusterer streams inbox_eventfds reader_eventfds bell secret script board"
+    assert [name for name in shared.split() if getattr(child, name) != getattr(held, name)] == []
+    assert (child.stop_fd, child.parent_fd) == (slot.stop_fd, held.life[0])
     child.log.error("nobody reads this")
     assert held.tables.slots.counters(slot.row).get(LOG_LINES_DROPPED) == 1
     child.beat()
     assert os.read(ready, 9) == os.getpid().to_bytes(4, "little")
+    assert asked == [
+        ("set_title", "udp worker 2", held.config.path),
+        ("signals.enter_child",),
+        ("faulthandler.enable",),
+        ("faulthandler.register", signals.TRACE),
+        ("priority.restore_priority", 3),
+    ]
     for fd in (ready, *group.fds[1:]):
+        os.close(fd)
+
+
+def test_a_worker_of_a_later_generation_goes_by_its_number_and_its_own_addresses(held, asked):
+    (old,), other = first_children(SPECS, held.config.listen.udp).generations, free_port()
+    slots = [worker_slot(SPECS[1], 3 + number, 2, number) for number in range(2)]
+    new = Generation(2, (Endpoint("127.0.0.2", other),), slots, GenerationStep.PREPARING)
+    held.make_room(new.endpoints, [3, 4])
+    fds, slots[0].heartbeat_at = held.groups[new.endpoints[0]].fds, 77.0
+    child = held.enter_child(slots[0], slots, [old, new])
+    assert (child.index, child.first, child.beaten_at) == (3, True, 0.0)
+    assert (child.sockets, child.neighbours) == ([fds[:1]], [fds[1:]])
+    assert [each.hostport for each in child.listeners] == [b"127.0.0.2:%d" % other]
+    assert child.predecessors == dict.fromkeys(range(3), (-1,))
+    for row, role in ((0, "supervisor"), (slots[0].row, "udp worker 4")):
+        found = held.tables.slots.row(row)
+        assert (found.pid, found.role, found.version) == (os.getpid(), role, VERSION)
+        assert 1e9 < found.started_at <= time.time()
+    for fd in fds:
+        os.close(fd)
+
+
+def test_calls_go_to_their_owners_among_as_many_workers_as_there_are(held):
+    ((endpoint, group),) = held.groups.items()
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as phone:
+        for workers in (3, 4):
+            for sent in map(message_with, "abcdefgh"):
+                phone.sendto(sent, (endpoint.host, endpoint.port))
+                assert os.read(group.fds[call_id_hash(sent) % SHARDS % workers], 999) == sent
+            held.make_room([endpoint], [3, 4, 5, 6])
+            held.bind_sockets(4)
+    held.give_back(set())
+
+
+def test_a_child_speaks_through_the_supervisor_in_its_name_and_by_its_level(held, tmp_path):
+    slot, output = worker_slot(SPECS[1], 4, 2, 0), held.log_output
+    output.page.set_level(LEVELS["debug"], slot.row)
+    output.child_log(slot, int).debug("its own")
+    output.pass_on()
+    said = orjson.loads((tmp_path / "log").read_bytes().splitlines()[-1])
+    assert {"udp worker 5", "its own"} <= {*said.values()}
+    held.give_back(set())
+
+
+def test_what_is_not_used_is_not_made_nor_missed_by_the_next_program(config, tmp_path):
+    """Of a server that has nothing but UDP, on a socket that the service manager has kept."""
+    listen = ListenSettings(udp=(Endpoint("127.0.0.1", free_port()),))
+    config = config.model_copy(update={"listen": listen})
+    kept, manager = open_group(listen.udp[0], 1, 65_536, []), ServiceManager()
+    held = Resources.open(
+        config, LogOutput.open(config), manager, {kept_name(kept.endpoint): kept.fds}
+    )
+    assert (held.groups[kept.endpoint].fds[:1], held.manager) == (kept.fds, manager)
+    state = state_of(held, first_children(SPECS, listen.udp), reload_asked=True)
+    taken = adopt(config, state, ServiceManager(), tmp_path)
+    assert [(each.lookups, each.clusterer, each.streams) for each in (held, taken)] == [
+        (None, None, None)
+    ] * 2
+    assert state.reload_asked
+    listen = listen.model_copy(update={"tcp": listen.udp})  # of which the one before knew nothing
+    with_tcp = config.model_copy(update={"listen": listen})
+    streams = adopt(
+        with_tcp, state.model_copy(update={"settings": {}}), held.manager, tmp_path
+    ).streams
+    assert len(streams.listening()) == 1
+    streams.stop_listening()
+    for change, said in (
+        ({"form": 0}, "another way"),
+        ({"settings": {"node": {"id": 8}}}, "id can"),
+    ):
+        with pytest.raises(SipherdError, match=said):
+            adopt(config, state.model_copy(update=change), ServiceManager(), tmp_path)
+    held.give_back(set())
+    for fd in (*held.inbox_eventfds, *held.reader_eventfds, held.lock_fd):
         os.close(fd)
 
 
 def test_the_next_program_has_all_that_this_one_had_and_can_give_it_back(held, tmp_path):
     family = first_children(SPECS, held.config.listen.udp)
     held.nice, held.script = 3, b"of this program"
+    held.lineage.pinned = held.lineage.command.model_copy(update={"path": "/opt/1"})
     held.board.offer(), held.board.settle(holds=True)
     held.board.set_active(family.slots[0].row, 1)
     held.lookups.put(b"a question"), held.clusterer.put(b"an order")
     state = state_of(held, family, reload_asked=False)
+    assert (state.command, state.before.command) == (held.lineage.command, held.lineage.pinned)
     state = state.model_copy(update={"backlog": '"\xc3\xa4 waits"\n'})
-    taken = adopt(held.config, state, ServiceManager(), tmp_path)
+    taken = adopt(held.config, state, held.manager, tmp_path)
     same = ("nice", "groups", "life", "ready", "secret", "inbox_eventfds", "reader_eventfds")
+    same += ("lock_fd", "manager")
+    held.log_output.page.set_level(LEVELS["debug"], 5)
+    assert taken.log_output.page.level(5) == LEVELS["debug"]
+    assert taken.log_output.pipe.ends == held.log_output.pipe.ends
+    assert (state.settings, state.counters) == (fixed(held.config), NAMES[:163])
     assert [getattr(taken, name) for name in same] == [getattr(held, name) for name in same]
     assert (taken.lookups.take(9), taken.clusterer.take(9)) == ([b"a question"], [b"an order"])
     assert taken.streams.listening() == held.streams.listening()

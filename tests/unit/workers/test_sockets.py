@@ -42,7 +42,14 @@ from workers.stream_listeners import (
 from workers.supervisor import steering
 from workers.supervisor.resources import Resources, _predecessors
 from workers.supervisor.slots import Generation, GenerationStep, Slot
-from workers.supervisor.sockets import SocketError, SocketGroup, is_reachable, open_group
+from workers.supervisor.sockets import (
+    SocketError,
+    SocketGroup,
+    adopt_group,
+    is_reachable,
+    kept_name,
+    open_group,
+)
 from workers.supervisor.steering import REACHES, steer
 from workers.testing.fake_worker import KeptLog
 from workers.udp.overload import CALM_S, OverloadWatch
@@ -76,6 +83,7 @@ def test_members_share_the_address(group):
 
 CALL_IDS = (
     *(f"{number:x}@192.0.2.{number % 9}" for number in range(7, 90_000_000, 1_999_993)),
+    *(f"gespräch-{number} " for number in range(9)),
     *("a" * length for length in range(1, 96)),
 )
 
@@ -97,6 +105,7 @@ def test_a_group_keeps_what_has_its_address(group):
     assert len(group.fds) == 5
     with socket.socket(fileno=os.dup(group.fds[4])) as last:
         assert last.getsockname() == ("127.0.0.1", group.endpoint.port)
+        assert last.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) == 2 * group.receive_buffer
     with socket.socket() as stream:
         stream.bind(("127.0.0.1", 0))
         with pytest.raises(SocketError, match="is something else"):
@@ -134,6 +143,8 @@ def test_workers_know_their_listeners_by_the_numbers_of_those_before():
     newer = Generation(2, (two, three), [worker_of(2, 0)], GenerationStep.SERVING)
     assert _predecessors(newer, [older, newer]) == {2: (1, -1)}
     assert _predecessors(older, [older, newer]) == {}
+    third = Generation(3, (three,), [worker_of(3, 0)], GenerationStep.PREPARING)
+    assert _predecessors(third, [older, newer, third]) == {2: (-1,), 4: (1,)}
 
 
 def test_everybody_is_woken_by_the_bell_or_his_own():
@@ -229,13 +240,16 @@ def poll_one(member: socket.socket) -> bool:
     return False
 
 
-@pytest.mark.parametrize("workers", [0, 1, 3])
-def test_datagrams_are_spread(group, workers):
-    if workers:  # what has no Call-ID goes its way as before
+@pytest.mark.parametrize(
+    ("workers", "method"), [(0, b""), (1, b""), (3, b""), (3, b"REGISTER"), (3, b"OPTIONS")]
+)
+def test_datagrams_are_spread(group, workers, method):
+    sent = message_with("a").replace(b"INVITE", method) if method else b"\r\n\r\n"
+    if workers:  # what has no Call-ID, or stands alone, goes its way as before
         steer([group], workers, KeptLog())
     for _ in range(60):
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
-            client.sendto(b"\r\n\r\n", ("127.0.0.1", group.endpoint.port))
+            client.sendto(sent, ("127.0.0.1", group.endpoint.port))
     counts = []
     for fd in group.fds:
         count = 0
@@ -288,6 +302,10 @@ def test_ipv6_is_ipv6_only():
     except OSError:
         pytest.skip("no IPv6 here")
     made = open_group(Endpoint("::1", port), 1, 65_536, [])
+    assert (adopt_group(made.endpoint, made.fds), kept_name(made.endpoint)) == (
+        made,
+        f"udp-..1-{port}",
+    )
     with socket.socket(fileno=made.fds[0]) as member:
         assert member.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY) == 1
     with socket_for(Endpoint("2001:db8::7", port), socket.SOCK_DGRAM) as later:

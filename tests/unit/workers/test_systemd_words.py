@@ -90,6 +90,13 @@ def test_one_that_has_an_abstract_name_is_told_and_never_waited_for(make):
         assert not manager._socket.getblocking()
 
 
+def test_one_that_has_gone_or_never_was_there_is_nobody_to_tell(listener, make, tmp_path):
+    managers = [make({"NOTIFY_SOCKET": str(tmp_path / name)}) for name in ("notify", "nowhere")]
+    listener.close()
+    for each in managers:
+        each.ready("up")
+
+
 def test_a_reload_bears_the_time_in_microseconds(listener, make):
     before_us = time.monotonic_ns() // 1_000
     make({"NOTIFY_SOCKET": listener.getsockname()}).reloading()

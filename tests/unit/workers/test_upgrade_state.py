@@ -60,8 +60,12 @@ def form(**values: Any) -> UpgradeState:
     return UpgradeState(**{**usual, **more, **values})
 
 
+def previous(area: int) -> PreviousProgram:
+    return PreviousProgram(number=1, command=command(), edition="eA==", area=area)
+
+
 def test_it_comes_through_a_file_as_it_was():
-    before = PreviousProgram(number=1, command=command(), edition="eA==", area=shared_bytes(64))
+    before = previous(shared_bytes(64))
     given = form(before=before)
     fd = upgrade_state.write(given)
     found = upgrade_state.read({VARIABLE: str(fd)})
@@ -88,6 +92,8 @@ def test_what_another_version_says_besides_is_passed_over():
         (lambda: {"pipes": {"log": (os.eventfd(0), os.eventfd(0))}}, "should be pipe"),
         (lambda: {"sockets": {"127.0.0.1:1": (shared_bytes(1),)}}, "should be socket"),
         (lambda: {"children": (place(1, stop_fd=shared_bytes(1)),)}, "should be anon"),
+        (lambda: {"streams": {"16": shared_bytes(1)}}, "should be socket"),
+        (lambda: {"own": previous(2**30)}, "should be / and is closed"),
         (lambda: {"files": dict.fromkeys("ab", shared_bytes(1))}, "the same descriptor"),
     ],
 )
@@ -131,7 +137,7 @@ def test_a_program_says_what_it_goes_by():
 
 
 def test_what_is_given_back_is_what_the_one_before_had_in_its_own_words():
-    before = PreviousProgram(number=1, command=command("1"), edition="eA==", area=shared_bytes(64))
+    before = previous(shared_bytes(64))
     came = form(before=before, counters=counters.NAMES[:9], settings={"node": {"id": 1}})
     now = came.model_copy(
         update={
@@ -178,6 +184,19 @@ def test_a_program_is_found_where_links_led_when_it_was_started(tmp_path):
     assert pinned.path == str(first)
 
 
+@pytest.mark.parametrize(("mode", "python"), [(0o755, ""), (0o644, "/nowhere/python ")])
+def test_a_script_that_can_be_run_names_its_python_itself(mode, python, tmp_path, monkeypatch):
+    script, link = tmp_path / "sipherd-1", tmp_path / "sipherd"
+    script.touch(mode), link.symlink_to(script)
+    monkeypatch.setattr(sys, "executable", "/nowhere/python")
+    monkeypatch.setattr(sys, "orig_argv", ["python", str(link), "run"])
+    monkeypatch.setattr(sys, "argv", sys.orig_argv[1:])
+    monkeypatch.setenv("PYTHONPATH", f":{tmp_path}")
+    running, pinned = Program.running(), Program.running().pinned()
+    assert (str(running), running.path) == (f"{python}{link} run", f":{tmp_path}")
+    assert (str(pinned), pinned.path) == (f"{python}{script} run", str(tmp_path))
+
+
 def test_the_next_program_is_loaded_as_one_among_others():
     nice = priority.usual() + 1  # which needs no right
     said, write = os.pipe()
@@ -207,9 +226,11 @@ def test_the_next_program_finds_all_and_who_stays_keeps_it_to_himself(path, monk
     monkeypatch.setattr(os, "execve", execve)
     monkeypatch.setattr(priority, "raise_priority", lambda: ahead.append(True))
     program = command().model_copy(update={"path": path})
+    before = {*os.listdir("/proc/self/fd")}
     with pytest.raises(FileNotFoundError):
         upgrade_state.hand_over(program, state, {"NOTIFY_SOCKET": "@it"})
     assert (any(map(os.get_inheritable, fds)), ahead) == (False, [True])
+    assert {*os.listdir("/proc/self/fd")} <= before
     os.set_inheritable(state.lock, True)
     variables = {VARIABLE: str(fd := upgrade_state.write(state))}
     upgrade_state.accept(state, variables)
@@ -228,6 +249,8 @@ def test_a_trial_says_its_version():
         ([], Exit(1, None, 9), "it said nothing (killed by SIGKILL)"),
         (["all is well"], Exit(1, 0), "does not know how to take over"),
         (["7"], Exit(1, 0), "does not know how to take over"),
+        (["{}"], Exit(1, 0), "does not know how to take over"),
+        (["x" * 999 + ": its end"], Exit(1, 1), "x: its end (exit status 1"),
     ],
 )
 def test_a_trial_that_fails_says_why(lines, exit, words):
