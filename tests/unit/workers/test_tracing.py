@@ -206,12 +206,13 @@ def test_the_trace_of_the_configuration_has_no_end(child):
         assert turns == [0, TURN_MS], "there may be more"
 
 
-@pytest.mark.parametrize(("hours", "kept"), [(2, [1, 0, 0]), (48, [1, 1, 0]), (0, [])])
+@pytest.mark.parametrize(("hours", "kept"), [(2, [2, 0, 0]), (48, [2, 2, 0]), (0, [])])
 def test_traced_messages_are_kept_as_long_as_the_history(child, hours, kept):
     child.config = with_one(child.config, "control", "history_hours", hours)
     memory, path = TraceMemory(child), child.config.node.runtime_dir / MESSAGES
     now, found = 1_766_300_000, []
-    memory.keep(PHONE.sockaddr, SERVER.sockaddr, now * 1_000_000, BYE)
+    for message in (BYE, BYE.replace(b"sip:a", b"sip:" + b"a" * 5_000)):
+        memory.keep(PHONE.sockaddr, SERVER.sockaddr, now * 1_000_000, message)
     for later in (3_600, 25 * 3_600, 49 * 3_600) if path.exists() else ():
         memory.tick(float(later), now + later)
         found.append(len(KeptMessages.join(str(path)).of_call(b"1", 9)))
@@ -263,12 +264,17 @@ def test_a_reload_sends_everything_elsewhere(child):
         assert len(traced()) == 1, "the file says so"
 
 
-def test_whoever_has_asked_for_a_trace_sees_its_end(child):
-    with socket.create_server(("127.0.0.1", 0)) as listener, World(child) as world:
-        world.begin("one", f"tcp:127.0.0.1:{listener.getsockname()[1]}")
-        with listener.accept()[0] as asker:
-            world.order(b'{"end":"one"}')
-            assert asker.recv(9) == b""
+@pytest.mark.parametrize("is_asked_for", [True, False])
+def test_a_collector_sees_the_end_of_its_trace(child, is_asked_for):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        url = f"tcp:127.0.0.1:{listener.getsockname()[1]}"
+        child.config = with_one(child.config, "trace", "hep", None if is_asked_for else url)
+        with World(child) as world:
+            world.begin("one", url if is_asked_for else PAGE)
+            collector, *_ = world.tracer._collectors.values()
+            with listener.accept()[0] as there:
+                world.order(b'{"end":"one"}' if is_asked_for else b'{"on":false}')
+                assert (collector.sock, there.recv(9)) == (None, b"")
 
 
 def test_a_new_trace_gets_no_messages_of_one_that_has_just_ended(child):
@@ -278,7 +284,9 @@ def test_a_new_trace_gets_no_messages_of_one_that_has_just_ended(child):
         for _ in range(NUMBERS + 1):
             numbers.append(world.begin("goes", PAGE)[1].number)
             world.order(b'{"end":"goes"}')
+        world.begin("last", PAGE)
     assert numbers == [*range(2, NUMBERS + 1), 2, 3]
+    assert World(child).begin("of a successor", PAGE)[2].number == 5
 
 
 def test_a_copy_goes_to_those_that_want_it_and_is_forgotten_in_time(child, lines):
@@ -290,7 +298,7 @@ def test_a_copy_goes_to_those_that_want_it_and_is_forgotten_in_time(child, lines
         for bit in (1, 3):
             child.tables.traced.push(1 << bit, way, 1_000_000_000_000, BYE)
         with listener.accept()[0] as two:
-            world.order(b'{"end":"nobody"}')
+            world.order(b'{"end":"someone"}')
             with World(child):  # its successor has no such connection
                 assert [each.name for each in decode(child.tables.traces.read())] == ["one"]
             world.order(b'{"end":"two"}')
@@ -321,6 +329,23 @@ def test_a_collector_that_does_not_read_costs_a_bound(child):
             collector.send(packet)
         assert collector.lost >= 1
         collector.close()
+
+
+def test_packets_that_were_on_their_way_when_it_hung_up_are_counted_as_lost():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 8_192)
+        collector = collector_of(Trace(0, "hep", f"tcp:127.0.0.1:{listener.getsockname()[1]}"), 0.0)
+        while not collector.is_up:
+            collector.attend(0.0)
+        collector.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 8_192)
+        for _ in range(3):
+            collector.send(bytes(500_000))
+        collector.attend(0.1)
+        assert (collector.is_up, collector.lost) == (True, 0), "it is only slow"
+        listener.accept()[0].close()
+        assert is_readable(collector.sock, 20_000)
+        collector.attend(0.2)
+        assert (collector.lost, collector.held) == (3, 0)
 
 
 def test_a_collector_that_comes_back_gets_each_packet_once():
