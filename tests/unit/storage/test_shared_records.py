@@ -22,9 +22,9 @@ from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.layout import REMOVED
 from proxy.shm.process_table import ProcessTable
 from tests.unit.storage.sharing import LOG, NO_ROOM, USERS, Network, Node
-from tests.unit.workers.conftest import lines, log  # noqa: F401
+from tests.unit.workers.conftest import lines, log, tokyo  # noqa: F401
 from workers.storage import record_store, shared_records
-from workers.storage.documents import document_of, record_in, version_in, version_of
+from workers.storage.documents import document_of, is_later, record_in, version_in, version_of
 from workers.storage.reachable import Unavailable
 from workers.storage.record_store import CONNECT_S, News, RecordStore, Replacement
 from workers.storage.shared_records import SharedGroup, SharedRecords
@@ -416,14 +416,14 @@ def test_a_phone_that_registers_while_a_document_is_merged_is_not_lost(make_netw
     assert found == {b"sip:here@192.0.2.7", b"sip:there@192.0.2.7"}
 
 
-def test_a_document_says_who_and_until_when():
+def test_a_document_says_who_and_until_when(tokyo):  # noqa: F811
     binding = Binding(b"sip:alice@192.0.2.7", b"call", 1)
     binding.version, binding.origin = 5 << 16, 1
     binding.expires = 1_797_741_000
     record = encode([binding])
     version, text, ends_at = document_of(record, version_of(record), 7_200)
     assert text.startswith(
-        b'{"version":"%s","contacts":{"sip:alice@192.0.2.7":"2026-12-20T' % version
+        b'{"version":"%s","contacts":{"sip:alice@192.0.2.7":"2026-12-20T04:30:00Z"}' % version
     )
     assert binding.expires < ends_at < binding.expires + 3_600
     assert record_in(text) == record
@@ -434,6 +434,12 @@ def test_a_document_says_who_and_until_when():
     _, text, ends_at = document_of(encode([binding]), version, 7_200)
     assert 7_200 <= ends_at < 10_800, "as long as a phone could have stayed"
     assert b'"contacts":{}' in text
+
+
+def test_a_version_is_later_by_its_newest_contact_alone():
+    known = b"%016x%016x" % (5, 5)
+    found = [is_later(b"%016x%016x" % each, known) for each in ((6, 0), (5, 9), (4, 9))]
+    assert found == [True, False, False]
 
 
 @pytest.mark.parametrize("order", [1, -1])
@@ -464,5 +470,8 @@ def test_a_store_that_takes_no_changes_is_away_until_it_takes_one(server, log, l
     assert (store.lives, len(lines)) == (2, 1), "others may have been written to meanwhile"
     store.ask(store.replace, [])
     assert "database is back database=redis://:***@memory" in lines[1]
+    store.is_well = lambda: False
+    with pytest.raises(Unavailable):
+        store.ask(store.place)
     errors = (OSError(), OSError("a\nb."), OSError("c" * 301))
     assert [*map(record_store.sentence, errors)] == ["OSError", "a b", "c" * 300]

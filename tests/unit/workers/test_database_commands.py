@@ -23,6 +23,7 @@ from workers.control.commands import Commands, storage
 from workers.control.commands.command import CommandError
 from workers.settings.sections import Config
 from workers.storage.opensips_habits import habits
+from workers.storage.redis_store import faults_in
 from workers.storage.setup import LONG_TEXT, _unfit, check, create, read_listing, upgrade
 
 
@@ -238,6 +239,19 @@ def test_what_is_no_line_of_another_database_is_not_compared(line):
     assert read_listing([good, ""]) == {("domain", '["a b"]'): "0123456789abcdef"}
     with pytest.raises(SipherdError, match="is no line of `sipherd db rows`"):
         read_listing([good, line])
+
+
+def test_a_redis_that_may_drop_phones_or_has_only_some_is_named():
+    assert (
+        faults_in({}) == faults_in({"maxmemory_policy": "noeviction", "cluster_enabled": 0}) == []
+    )
+    dropping, clustered = faults_in({"maxmemory_policy": "volatile-ttl", "cluster_enabled": 1})
+    assert ("is volatile-ttl" in dropping, "Redis Cluster" in clustered) == (True, True)
+
+
+def test_a_server_that_is_not_there_is_named_without_the_password(tmp_path):
+    with pytest.raises(SipherdError, match=r"^mysql\+mysqldb://us:\*\*\*@localhost/x"):
+        check(f"mysql+mysqldb://us:secret@localhost/x?unix_socket={tmp_path}/none")
 
 
 SPARE = ["dialplan", *(f"dr_{each}" for each in ("carriers", "gateways", "groups", "rules"))]

@@ -180,6 +180,18 @@ def test_a_row_is_told_in_the_order_of_its_columns(answerer, kind, table, asked,
         assert answerer.heard[number] == (Status.ANSWERED, rows)
     answerer.answer(StorageQuery(kind, 0, 99, [b"alice"]))
     assert answerer.heard[99][0] == Status.FAILED, "half a question"
+    answerer.answer(StorageQuery(kind, 0, 100, []))
+    assert (answerer.heard[100][0] == Status.ANSWERED) == ([] in asked)
+
+
+def test_rules_are_told_in_the_order_in_which_they_were_entered(answerer):
+    with answerer.stores.database.engine.begin() as connection:
+        columns = "dpid, pr, match_op, match_exp"
+        connection.exec_driver_sql(
+            f"INSERT INTO dialplan ({columns}) VALUES (2,2,0,''), (1,1,0,'')"
+        )
+    answerer.answer(StorageQuery(Kind.DIALPLAN, 0, 0, []))
+    assert [row[0] for row in answerer.heard[0][1]] == [b"2", b"1"]
 
 
 def test_a_login_is_by_sha_only_where_somebody_has_such_a_hash(answerer):

@@ -155,6 +155,9 @@ def test_what_is_away_is_tried_by_one_thread_at_a_time_and_anew_after_each_failu
         (thread,) = set(threading.enumerate()) - before
         knocks.put(""), thread.join()
         assert database.is_well()
+    database.breaker.allowed = False
+    assert not database.is_well()
+    database.breaker.allowed = True
     database.answered(), database.breaker.failed(inf)
     assert not database.is_well()
 
@@ -331,7 +334,8 @@ def test_a_file_survives_a_power_cut_and_has_one_writer(tmp_path):
     ],
 )
 def test_a_url_may_say_how_long_its_server_takes(monkeypatch, kind, more, given):
-    engine, found = make_engine(make_url(f"{kind}://127.0.0.1/x?{more}")), {}
+    longer = {"longest_s": 7} if more else {}  # as `sipherd db` has it
+    engine, found = make_engine(make_url(f"{kind}://127.0.0.1/x?{more}"), **longer), {}
 
     def connect(*_: Any, **how: Any) -> None:
         found.update(how or _[-1])
@@ -348,7 +352,7 @@ def test_a_url_may_say_how_long_its_server_takes(monkeypatch, kind, more, given)
     if "postgresql" in kind:  # which would refuse the one, and pgbouncer lose the other
         assert ("read_timeout" in found, found["prepare_threshold"]) == (False, None)
     else:
-        assert found["write_timeout"] == 4
+        assert found["write_timeout"] == longer.get("longest_s", 4)
 
 
 def test_a_value_that_the_driver_cannot_send_is_refused_as_by_the_database():

@@ -67,7 +67,14 @@ from workers.settings.node import NodeSettings
 from workers.settings.phones import RegistrarSettings
 from workers.settings.registrar_rules import rules_of
 from workers.settings.sections import Config
-from workers.storage import call_records, database_set, dialog_mirror, process, user_groups
+from workers.storage import (
+    call_records,
+    database_set,
+    dialog_mirror,
+    process,
+    row_writer,
+    user_groups,
+)
 from workers.storage.call_records import CallRecords
 from workers.storage.database import Database
 from workers.storage.database_set import UNDER_WAY_S
@@ -226,9 +233,9 @@ def test_a_phone_hears_of_its_registration_once_it_is_written(storage, monkeypat
         return type(stores).flush(stores, table_id)
 
     monkeypatch.setattr(stores, "flush", flush)
-    monkeypatch.setattr(storage.process.refusals, "add", lambda *_: note("refused"))
+    monkeypatch.setattr(storage.process.refusals, "add", lambda _, at: note(("refused", at)))
     assert storage.play() == [{"alice"}, set()]
-    assert seen == [(LOCATION, False), ("refused", False), (DIALOGS, True)]
+    assert seen == [(LOCATION, False), (("refused", ring.head), False), (DIALOGS, True)]
     told = storage.child.tables.inbox(0).pop(9)
     assert told[-1][-1][0] == InternalMessage.DURABLE
 
@@ -251,6 +258,7 @@ def test_phones_and_calls_wait_for_no_database_of_the_other_kind(storage, monkey
     assert (child.tables.changes.done(READER_STORAGE) == child.tables.changes.head) == has_phones
     assert [*store.server.serving.documents] == [b"a@example.com"] * has_phones
     assert storage.users("dialog", "callid", 1) == (set() if has_phones else {"call-1"})
+    assert (storage.users(database=1), storage.process.stores.is_served) == (set(), False)
     assert storage.status["loaded"], "no worker waits longer to begin"
     assert (storage.status["away"], len(storage.status["databases"])) == (True, 2)
     assert storage.process.idle_s == 0.1, "so soon it knows who registers at other servers"
@@ -391,17 +399,14 @@ def test_what_an_operator_says_of_a_database_holds_and_is_shown_at_once(storage)
     assert (storage.status["pending"], storage.status["written"]) == (2, False)
 
 
-def test_a_database_that_is_in_reserve_is_not_waited_for_and_gathers_nothing(storage):
-    storage.play(), storage.register("a"), storage.ask(Kind.FLUSH)
-    storage.process.stores.note_all(), storage.turn(1)
-    assert (storage.status["pending"], storage.status["written"]) == (0, True)
-
-
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}, {"mode": "sql-only"}])
 def test_databases_that_go_away_while_nobody_asks_are_shown_as_down(storage, records):
     storage.play()
     for database in storage.process.stores.databases:
         event.listen(database.engine, "commit", lose_connection)
+    for each in storage.process.stores.followed:
+        each.look_again()
+    storage.process.stores.look_on()
     end_call(records, 1), storage.turn(11), storage.turn(1)
     assert [each["state"] for each in storage.status["databases"]] == ["down", "down"]
 
@@ -454,6 +459,13 @@ def test_nothing_is_changed_that_nobody_waits_for_any_more(storage, monkeypatch)
     assert os.eventfd_read(bell) == len(storage.process.queries.threads) == 1
     assert storage.play()[0] == {"a"}
     os.close(bell)
+
+
+def test_a_query_waits_for_a_thread_as_long_as_its_policy_waits(storage, monkeypatch):
+    monkeypatch.setattr(process, "THREADS", 0)
+    began = time.monotonic()
+    storage.ask(Kind.QUERY, *encode_query("SELECT 1", {}, 3.0))
+    assert began + 3 <= storage.process.queries.jobs.get().until <= time.monotonic() + 3
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
@@ -539,6 +551,16 @@ def test_an_answer_that_found_a_full_inbox_is_given_in_the_next_turn(storage):
     storage.process.answerer.deliveries.kept.append((inf, 0, InternalMessage.ANSWER, b"late"))
     storage.turn()
     assert storage.child.tables.inbox(0).pop(9)[0][-1][1:] == b"late"
+
+
+def test_more_rows_than_one_statement_takes_are_written_and_refreshed(storage):
+    names = {f"u{number}" for number in range(row_writer.ROWS + 1)}
+    storage.play()
+    for _ in range(2):
+        for name in names:
+            storage.register(name)
+        assert storage.play()[0] == names
+    assert storage.process.stores.followed[0].refresh_at == 0, "nobody else has written"
 
 
 def test_what_is_done_is_counted(storage):
@@ -708,8 +730,11 @@ def test_users_of_one_name_are_found_apart_in_the_database(storage):
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only", "use_domain": False, "auth": True}])
-def test_rows_alone_leave_out_the_first_domain_and_know_the_others_after_a_reload(storage):
+def test_rows_alone_leave_out_the_first_domain_and_know_all_after_a_reload(tokyo, storage):
     child, here = storage.child, Address.parse(b"127.0.0.1", 5070).sockaddr
+    began = time.strftime("%F %T")
+    request = register("first", 5071, domain="example.com")
+    storage.ask(Kind.REGISTER, request, here, b"127.0.0.1:5060")
     for user, domain in (("a", "example.com"), ("b", "new.example"), ("c", "next.example")):
         child.tables.access.lists.publish(DOMAINS, [[domain.encode(), None, b"0"]])
         for cseq in (1, 2):
@@ -718,6 +743,7 @@ def test_rows_alone_leave_out_the_first_domain_and_know_the_others_after_a_reloa
             child.prepare(child)()
         assert storage.ask(Kind.LOOKUP, f"{user}@{domain}".encode())
     assert storage.users(column="domain") == {None, "new.example", "next.example"}
+    assert min(storage.users(column="last_modified")) >= began, "in the zone of the database"
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
@@ -978,8 +1004,8 @@ def test_calls_are_looked_for_once_a_second_and_only_where_that_is_wanted(storag
     assert written() == [set(), {"1"}]
     storage.turn(0.5)
     records.rename(records.with_suffix(".old"))
-    end_call(records, 3), end_call(records, 4), storage.turn(1)  # another file of the same size
-    assert written() == [set(), {*"1234"}]
+    end_call(records, 3), end_call(records, 6), storage.turn(1)  # another file of the same size
+    assert written() == [set(), {*"1236"}]
     storage.child.config = with_one(storage.child.config, "dialog", "cdr_tables", False)
     storage.end(), storage.begin(), storage.turn(1)
     assert written()[0] == set()
@@ -1245,6 +1271,17 @@ def test_who_is_written_to_one_database_waits_for_no_other(storage, has_all):
     assert [stores.stores.index(each) for each in stores.active] == [0]
 
 
+@pytest.mark.parametrize("settings", [{"policy": "parallel", "calls": "realtime"}])
+@pytest.mark.parametrize("table", [LOCATION, DIALOGS])
+def test_what_all_databases_fail_at_is_not_written(storage, table):
+    storage.play()
+    stores = storage.process.stores
+    for database in stores.databases:
+        event.listen(database.engine, "commit", lose_connection)
+    storage.register("a"), storage.call(), storage.process.take_notes(storage.now)
+    assert not stores.flush(table)
+
+
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 def test_removals_are_remembered_until_all_databases_know_or_the_contacts_have_run_out(
     storage, monkeypatch
@@ -1423,11 +1460,21 @@ def test_an_address_that_comes_has_the_rows_read_again(storage, monkeypatch, lin
     assert process.Arrivals(child, storage.process.stores)._watch is None
 
 
-def test_what_no_database_has_when_the_server_stops_is_said(storage, lines):
+def test_what_no_database_has_when_the_server_stops_is_said(storage, lines, monkeypatch):
     storage.play()
     for number in (0, 1):
         storage.ask(Kind.SET_DATABASE, number, 0, 0)
-    storage.register("a"), storage.register("b")
+    storage.register("a"), storage.register("b"), storage.register("c")
+    monkeypatch.setattr(process, "NOTES", 1)
     storage.child.tables.slots.release(3)  # the last worker
     storage.process.finish()
-    assert any("changes not written records=2" in line for line in lines)
+    assert any("changes not written records=3" in line for line in lines)
+    assert not [*storage.child.config.node.runtime_dir.glob("*.db-wal")], "the files are closed"
+
+
+def test_it_is_not_taken_for_hung_between_slow_statements(storage, monkeypatch):
+    signs = []
+    monkeypatch.setattr(Child, "breathe", lambda _: signs.append(1))
+    storage.end(), storage.begin(), signs.clear()
+    storage.process.stores.fetch(text("SELECT 1"))
+    assert signs

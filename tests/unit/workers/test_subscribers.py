@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from sqlalchemy import create_engine, text
+from sqlalchemy.dialects import postgresql
 
 from proxy.errors import SipherdError
 from proxy.limits.bounds import AOR_BYTES, PASSWORD_BYTES
@@ -180,6 +181,7 @@ def test_a_domain_is_the_same_however_it_is_written(url: str, written: str) -> N
             for domain, count in ((b"example.com", 1), (b"example_com", 0), (b"%", 0)):
                 query = QUERIES[kind][1]([b"bob", domain])
                 assert len(connection.execute(query).all()) == count
+            assert str(query.compile(dialect=postgresql.dialect())).count(" ILIKE ") == 2
     assert add_user(url, "bob", "example.com", "x", "new") == "bob@example.com has a new password"
     assert users(url) == ["bob@example.com"]
     change(url, "DROP TABLE uri")  # not every database has it
