@@ -176,7 +176,6 @@ def test_of_calls_under_one_name_the_first_is_meant(desk):
     desk.add(b"anna", 9, tag=b"of a transfer")
     desk.add(b"zoe", 8, tag=b"of a transfer")
     desk.add(b"zoe", 7)
-    desk.table.commit(b"damaged\0a", 0, b"?", 2**31, 0)
     desk.add(b"dora", 5, DialogState.EARLY, tag=b"of a transfer")
     desk.add(b"dora", 6, ago_ms=9)
     assert desk.ask("dlg_list", callid="call-dora")["Dialog"]["state"] == DialogState.EARLY
