@@ -6,6 +6,7 @@ import os
 import select
 import socket
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import chain, repeat
@@ -13,15 +14,22 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import orjson
 import pytest
 
 from loadtests.nodes.servers import wait_for
 from loadtests.phones.wire import register
 from proxy.cluster.destinations import Destinations
 from proxy.dialog.layout import LEG_LOST
+from proxy.errors import ConfigError
+from proxy.gateways.gateway import GatewayEntry
+from proxy.gateways.route_book import RouteBook
 from proxy.limits.counters import INBOX_FULL, RECEIVED_DATAGRAMS, TURNS
+from proxy.routing.auth.user_questions import ALIAS, SUBSCRIBER, URIS
+from proxy.routing.client.registering import GatewayRegistration
 from proxy.routing.identity import Identity
 from proxy.routing.kept_requests import Row
+from proxy.routing.questions.http_lookup import HttpQuestion
 from proxy.routing.questions.pending import Pending
 from proxy.shm.changes import READERS
 from proxy.shm.cluster_page import ClusterPage
@@ -39,24 +47,26 @@ from tests.unit.workers.test_resolver import DnsServer
 from tests.unit.workers.test_whole_worker import Office
 from workers.child import Child
 from workers.control.commands import Commands
+from workers.gateways import book_file
 from workers.internal_messages import InternalMessage, owner_of
+from workers.mailbox import Mailbox
 from workers.media_engines import engine_sets, use
 from workers.settings.phones import RegistrarSettings
-from workers.settings.policy_script import Script
+from workers.settings.policy_script import Script, compile_script
 from workers.settings.routing import ResolverSettings as Settings
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.tables.shared_files import open_tables
 from workers.tables.users import ADDRESSES, DOMAINS
 from workers.testing.fake_worker import FakeWorker
-from workers.udp.authentication import ROWS_OF_A_STEP
+from workers.udp.authentication import ROWS_OF_A_STEP, access_of
 from workers.udp.event_loop import IDLE_SECONDS
 from workers.udp.gateways import GatewayFollower
 from workers.udp.inheritance import SWEEP_S, Inheritance
 from workers.udp.lifecycle import ACK_S, Lifecycle
 from workers.udp.media import EngineFollower, EngineSockets
 from workers.udp.neighbours import ALONE, GATHERED, SINGLE, Neighbours, helps
-from workers.udp.process import MOST_WAITING, UdpWorker, timed_work_of
+from workers.udp.process import MOST_WAITING, UdpWorker, first_script, lookups_of, timed_work_of
 
 V4, V6 = Address.parse(b"127.0.0.1", 5060), Address.parse(b"::1", 5060)
 
@@ -158,6 +168,7 @@ def learnt(
     lists: tuple[Lists, Lists],
     beaten_at: float = 0.0,
     orders: tuple[WorkerCommand | None, ...] = (),
+    is_supervised: bool = True,
 ) -> tuple[list[Any], list[Any]]:
     """What a worker has taken in, and what it said and counted, before it serves or leaves."""
     taken, said, ordered = [], [], chain(orders, repeat(None))
@@ -172,7 +183,7 @@ def learnt(
         ),
     )
     places = SimpleNamespace(ordered=lambda _: next(ordered))
-    worker.lifecycle = SimpleNamespace(places=places, place=0, wait=lambda _: True)
+    worker.lifecycle = SimpleNamespace(places=places, place=0, wait=lambda _: is_supervised)
     UdpWorker.learn(worker)
     return taken, said
 
@@ -201,6 +212,32 @@ def test_who_learns_keeps_so_many_datagrams_and_leaves_when_it_is_told_to():
     waiting, orders = [b"x"] * (MOST_WAITING // 2), (None, None, None, WorkerCommand.LEAVE)
     found = learnt(waiting.copy, (Lists(), Lists()), orders=orders)
     assert found == ([], [(INBOX_FULL, MOST_WAITING // 2)] * 2), "from the third time on"
+    assert learnt(waiting.copy, (Lists(), Lists()), is_supervised=False) == ([], [])
+    lists = Lists(), Lists()
+    lists[0].is_published = lists[1].is_published = True
+    taken, _ = learnt(lambda: [*range(MOST_WAITING + 2)], lists)
+    assert taken == [*range(MOST_WAITING)], "as a full socket does"
+
+
+def test_gateways_that_have_come_last_are_known_before_the_first_call():
+    lists = Lists(), Lists()
+    lists[0].is_complete = lists[1].is_complete = True
+    lists[1].refresh = lambda: found.append("gateways")
+    found: list[str] = []
+    learnt(list, lists)
+    assert found == ["gateways"]
+
+
+def test_the_first_worker_refuses_a_policy_that_forgets_an_await(child, tmp_path):
+    """Not who takes a dead one's place, for whom calls wait."""
+    file = tmp_path / "policy.py"
+    file.write_text("async def on_request(request):\n    if request.authorize(): request.relay()")
+    child.config = with_one(child.config, "routing", "script", file)
+    child.script = compile_script(file)
+    with pytest.raises(ConfigError, match="await"):
+        first_script(child)
+    for child.first, child.beaten_at in ((False, 0.0), (True, 5.0)):
+        assert first_script(child).on_request
 
 
 @pytest.mark.parametrize(
@@ -252,10 +289,11 @@ def test_who_came_later_in_the_place_of_a_predecessor_is_none():
     lifecycle.notice()
     places.order(0, WorkerCommand.GONE)
     lifecycle.notice()
-    places.enter(0, 3, WorkerCommand.DRAIN)
-    lifecycle.notice()
+    for generation in (2, 3):
+        places.enter(0, generation, WorkerCommand.DRAIN)
+        lifecycle.notice()
     places.arena.close()
-    assert found == [1, 0, 0]
+    assert found == [1, 0, 0, 0]
 
 
 def test_answered_calls_are_no_unfinished_work():
@@ -271,6 +309,9 @@ def test_answered_calls_are_no_unfinished_work():
 def test_the_ack_of_a_call_that_was_just_answered_is_waited_for(state):
     lifecycle, invites = stopping([State.PROCEEDING])
     assert not lifecycle.may_be_asked_again()
+    lifecycle.worker.now, lifecycle.places.stopping = 200.0, False
+    assert lifecycle.unfinished() == 1, "who has handed over waits for as long as it rings"
+    lifecycle.places.stopping = True
     invites[0].state = state
     assert lifecycle.may_be_asked_again()
     assert lifecycle.unfinished() == 0
@@ -331,8 +372,10 @@ def test_epoll_tells_of_a_neighbours_datagram_only_while_it_is_watched(pair):
         neighbours.attend(serves=True)  # nothing came since
         assert turn.neighbours
         # Phones register one by one, then all at once; then they call.
-        for turns, alone, is_helping in ((50, 50, True), (9, 50, False), (50, 0, False)):
-            for each, more in ((ALONE[0], alone), (TURNS, turns), (RECEIVED_DATAGRAMS, 50)):
+        steps = (50, 13, True), (13, 25, True), (9, 25, False), (13, 25, False), (50, 0, False)
+        for turns, alone, is_helping in steps:
+            came = dict.fromkeys(ALONE, alone) | {TURNS: turns, RECEIVED_DATAGRAMS: 50}
+            for each, more in came.items():
                 counters[each] = counters.get(each) + more
             neighbours.attend(serves=True)
             assert bool(turn.neighbours) == is_helping
@@ -390,6 +433,28 @@ def test_who_takes_the_place_of_a_dead_worker_answers_what_waited_there(child, t
         assert counts == [4, 3]
 
 
+def test_a_worker_begins_with_what_a_dead_one_has_left_at_any_listener(child, tmp_path):
+    """When it has learnt what it has to know; and later it takes out what has run out."""
+    with office_with(child, tmp_path / "own", 2, nat={"ping": 0}) as office:
+        worker, own, slept = office.worker, office.phone.getsockname()[1], []
+        child.tables.shards.spread([0])
+        office.phone.connect(("127.0.0.1", child.listeners[1].port))
+        request, phone = register("u", own, domain="example.com"), Address.parse(b"127.0.0.1", own)
+        for number, left in enumerate((60, -1)):
+            row = Row(int(time.time()) + left, 7, 2**31 - 1, 1, phone.sockaddr, request)
+            assert worker.kept._write(b"%016d" % number, row.binding())
+        worker.learn = lambda: slept.append(worker.layer.outbox.copy())
+
+        def poll(seconds: float, most: int) -> list[tuple[int, int]]:
+            slept.append(seconds)
+            return [(child.parent_fd, select.EPOLLIN)]
+
+        worker.poller = SimpleNamespace(register=lambda *_: None, poll=poll)
+        worker.rest_s = lambda: 0.005
+        assert (worker.serve(), slept) == (0, [[], 0.005])
+        assert (parse(office.phone.recv(4_096)).status, worker.kept.table.count) == (200, 1)
+
+
 def test_what_waits_at_another_node_runs_out_by_the_tag_of_the_phones(child, tmp_path):
     with office_with(child, tmp_path / "own") as office:
         page = child.tables.cluster = ClusterPage.create(None, 7, ["vip"])
@@ -433,7 +498,9 @@ def test_a_node_that_acts_for_more_goes_on_with_it_at_once(monkeypatch):
 
 
 @contextmanager
-def office_with(child: Child, folder: Path, **sections: Any) -> Iterator[Office]:
+def office_with(
+    child: Child, folder: Path, listeners: int = 1, **sections: Any
+) -> Iterator[Office]:
     """A worker by these settings."""
     folder.mkdir()
     node = child.config.node.model_copy(update={"runtime_dir": folder}).model_dump()
@@ -441,7 +508,7 @@ def office_with(child: Child, folder: Path, **sections: Any) -> Iterator[Office]
     child.tables = open_tables(child.config, child.log)
     child.reader_eventfds = [-1] * READERS  # nobody sleeps there
     with ExitStack() as opened:
-        office = Office(child, opened)
+        office = Office(child, opened, listeners)
         opened.callback(child.tables.close, clean=True)
         assert office.order(WorkerCommand.SERVE)
         yield office
@@ -465,13 +532,47 @@ def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
     push, storage = {"url": "http://127.0.0.1:1/"}, {"mode": "sql-only", "urls": ["sqlite:///x.db"]}
     with office_with(child, tmp_path / "one", push=push, limits={"timer_c_seconds": 500}) as office:
         first = office.worker.worker
+        assert (first.kept.process, first.database is not None) == (os.getpid(), True)
         assert (first.waker is not None, first.timer_c) == (True, 500.0)
     with office_with(child, tmp_path / "two", storage=storage, nat={"ping": 0}) as office:
         worker = office.worker.worker
         assert (worker.waker, worker.remote.expire in office.worker.loop.waits) == (None, True)
         assert office.worker.rest_s() == IDLE_SECONDS
         assert worker.registrar.table is not child.tables.location
+        assert (
+            worker.remote.retry_after == b"Retry-After: %d\r\n" % child.config.registrar.retry_after
+        )
+        assert office.worker.questions.number >> 16 == os.getpid(), "no predecessor's answers"
         assert worker.shedder.salt != first.shedder.salt, "what one refuses another may take"
+
+
+def test_a_web_servers_answer_finds_the_worker_and_the_question(child, tmp_path):
+    """Not those of who was in its place before."""
+    child.lookups = Mailbox.open(1 << 16)
+    with office_with(child, tmp_path / "own") as office:
+        worker, child.index = office.worker.worker, 1
+        assert worker.internal_messages[InternalMessage.HTTP_ANSWER] == worker.lookups.answered
+        lookups_of(child, child.lookups, worker).ask("http://127.0.0.1/", None, "", 1.0, worker.now)
+    (question,) = map(HttpQuestion.decode, child.lookups.take(9))
+    assert (question.worker, question.number >> 32) == (1, os.getpid())
+
+
+def test_users_are_asked_for_at_the_database_and_all_other_workers_are_told(child, tmp_path):
+    storage, asked = {"urls": ["sqlite:///x.db"]}, []
+    with office_with(child, tmp_path / "own", storage=storage, auth={"enabled": True}) as office:
+        worker, child.index = office.worker.worker, 1
+        child.tables.access.lists.publish(DOMAINS, [[b"new.example", None, b"0"]])
+        access_of(child, worker, lambda kind, fields, pending: asked.append((kind, fields)))
+        assert worker.identity.domains.serves(b"new.example"), "from the start"
+        for kind in (SUBSCRIBER, ALIAS, URIS):
+            worker.user_lookup.ask(kind, [kind], Pending())
+        assert asked == [
+            (Kind.SUBSCRIBER, [SUBSCRIBER]),
+            (Kind.ALIASES, [ALIAS]),
+            (Kind.URIS, [URIS]),
+        ]
+        worker.user_lookup.tell(b"news")
+        assert [len(child.tables.inbox(place).pop(9)) for place in (0, 1)] == [1, 0]
 
 
 def test_a_reload_forgets_no_domain_of_the_database(child, tmp_path):
@@ -516,6 +617,9 @@ def test_of_two_readings_of_a_list_the_later_one_holds(child, tmp_path):
         for step in range(1, 4):
             worker.layer.timers.fire_due(worker.now + step)
         assert child.tables.access.lists.read(DOMAINS)[1] == []
+        rows = [[b"%d.example" % n, None, b"0"] for n in range(ROWS_OF_A_STEP + 1)]
+        deque(lists.publish(DOMAINS, rows))
+        assert child.tables.access.lists.read(DOMAINS)[1] == rows
 
 
 def test_work_by_the_clock_with_a_tag_is_done_by_the_node_that_has_it(child):
@@ -526,6 +630,14 @@ def test_work_by_the_clock_with_a_tag_is_done_by_the_node_that_has_it(child):
     page.set_tag(b"vip", 1, active=True)
     found.append(timed_work_of(child, None)._acts("vip"))  # type: ignore[arg-type]
     assert found == [True, False, True]
+
+
+def test_a_run_is_waited_for_while_its_process_is_there(child):
+    found = []
+    for child.slot in (5, 3, 0):  # of which the first has no process
+        works = timed_work_of(child, None)  # type: ignore[arg-type]
+        found.append(works._runs.begin(b"work", 1, 1_000 + len(found), works._is_there))
+    assert found == [True, True, False]
 
 
 def test_gateways_and_engines_of_a_table_are_waited_for_until_it_was_read_once(child, tmp_path):
@@ -543,6 +655,35 @@ def test_gateways_and_engines_of_a_table_are_waited_for_until_it_was_read_once(c
 
 
 # -- What it looks at by itself --------------------------------------------------------------------
+
+
+def test_gateways_and_engines_of_tables_are_used_a_second_after_they_are_published(child, tmp_path):
+    sections = {"gateways": {"out": {"table": "dispatcher"}}, "media": {"table": "rtpengine"}}
+    sections |= {"dialog": {"enabled": True}, "storage": {"urls": ["sqlite:///x.db"]}}
+    with office_with(child, tmp_path / "own", **sections) as office:
+        worker = office.worker.worker
+        read = {"groups": {"out": {"1": [["a", "sip:192.0.2.1"]]}}, "engines": ["192.0.2.7:2223"]}
+        book = RouteBook.write(str(book_file(tmp_path / "own", 1)), {}, 0, orjson.dumps(read))
+        child.tables.gateways.publish(1)
+        office.worker.loop.let_time_pass(worker.now + 1.0)
+        assert (office.worker.gateways.is_complete, child.tables.gateways.loads) == (True, 0)
+        assert [*worker.gateways.sources.by_name()] == ["a"]
+        assert [*worker.media.engines.members] == ["192.0.2.7:2223"]
+        book.arena.close()
+
+
+def test_a_reload_brings_gateways_at_once_and_it_registers_where_it_is_told_to(child, tmp_path):
+    with office_with(child, tmp_path / "own") as office:
+        worker, uri = office.worker.worker, f"sip:127.0.0.1:{office.phone.getsockname()[1]}"
+        gateways = {"out": {"members": {"a": {"uri": uri}}}}
+        child.config = Config.model_validate({"node": child.config.node, "gateways": gateways})
+        child.prepare(child)()
+        assert [*worker.gateways.sets] == ["out"]
+        entry = GatewayEntry("a", uri, register=60, registrar=uri, aor="sip:we@example.com")
+        worker.internal_messages[InternalMessage.REGISTER](
+            GatewayRegistration("c", 1, 0, entry).message
+        )
+        assert office.ask(b"\r\n")[0].method == "REGISTER"
 
 
 def test_an_engine_that_is_switched_off_gets_no_call_a_second_later(child, tmp_path):
@@ -574,7 +715,12 @@ def test_an_engine_that_is_down_is_asked_whether_it_is_back(child, tmp_path, hos
             worker = office.worker.worker
             child.tables.gateways.put(worker.media.engines.members[name].row, DOWN, 1)
             office.worker.loop.let_time_pass(worker.now + 1.0)
-            assert b"ping" in engine.recv(999)
+            ping, source = engine.recvfrom(999)
+            assert b"ping" in ping
+            engine.sendto(ping.split()[0] + b" d6:result4:ponge", source)
+            for fd, events in office.worker.poller.poll(20):
+                office.worker.hear(fd, events)
+            assert not child.tables.gateways.get(worker.media.engines.members[name].row, DOWN)
             for opened in office.worker.engine_sockets.by_descriptor.values():
                 opened.close()
 
@@ -604,6 +750,8 @@ def test_a_worker_sleeps_for_longer_while_nobody_waits_for_its_clock(
     child, tmp_path, settings, seconds
 ):
     with office_with(child, tmp_path / "own", **settings) as office:
+        office.worker.loop.take()
+        assert office.worker.rest_s() > IDLE_SECONDS, "there is no phone to ping"
         assert office.ask(), "a phone, which may be behind a NAT"
         worker, rests = office.worker.worker, [office.worker.rest_s()]
         worker.set_time(worker.now + 2.0, worker.wall_ms)

@@ -14,7 +14,7 @@ import pytest
 
 from loadtests.machine.ports import free_port
 from loadtests.phones.wire import register
-from proxy.constants import STREAM_LISTENERS, TCP
+from proxy.constants import STREAM_LISTENERS, TCP, UDP, WS
 from proxy.dialog.states import DialogState
 from proxy.limits import counters as ids
 from proxy.limits import measures
@@ -25,6 +25,7 @@ from proxy.sip.message import Message, parse
 from proxy.sip.scanner import call_id_hash, hash_call_id
 from proxy.tracing.traces import PAGE, Trace, encode
 from proxy.transaction.layer import TransactionUser
+from tests.scenarios.telephone import Telephone
 from tests.unit.dialog.calling import invite, response
 from workers.child import Child
 from workers.internal_messages import InternalMessage, send_internal
@@ -35,6 +36,7 @@ from workers.settings.routing import ResolverSettings
 from workers.settings.sections import Config
 from workers.settings.streams import StreamSettings
 from workers.tables.streams import StreamTables
+from workers.udp.event_loop import IDLE_SECONDS
 from workers.udp.lifecycle import OPEN_S, refusing
 from workers.udp.process import UdpWorker
 from workers.udp.socket_filter import attach, program
@@ -59,21 +61,22 @@ work.every = 60, ""
 class Office:
     """Worker 1 of two, and a phone."""
 
-    def __init__(self, child: Child, open: ExitStack) -> None:
-        ours, self.phone = (
-            open.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM)) for _ in range(2)
+    def __init__(self, child: Child, open: ExitStack, listeners: int = 1) -> None:
+        self.phone, *ours = (
+            open.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
+            for _ in range(1 + listeners)
         )
-        for each in (ours, self.phone):
+        for each in (*ours, self.phone):
             each.setblocking(False)
             each.bind(("127.0.0.1", 0))
-        self.phone.connect(ours.getsockname())
-        child.index, child.slot, child.lookups = 0, 3, None
-        child.sockets, child.neighbours = [[ours.fileno()]], [[]]
+        self.phone.connect(ours[0].getsockname())
+        child.index, child.slot, child.lookups = 0, 3, getattr(child, "lookups", None)
+        child.sockets, child.neighbours = [[each.fileno()] for each in ours], [[]]
         child.stop_fd, child.parent_fd = os.eventfd(0), os.eventfd(0)
         child.inbox_eventfds[0] = os.eventfd(0, os.EFD_NONBLOCK)
         for fd in (child.stop_fd, child.parent_fd, child.inbox_eventfds[0]):
             open.callback(os.close, fd)
-        child.listeners = [Address.parse(b"127.0.0.1", ours.getsockname()[1])]
+        child.listeners = [Address.parse(b"127.0.0.1", each.getsockname()[1]) for each in ours]
         child.script = compile_script(child.config.routing.script)
         self.child, self.places = child, child.tables.places
         self.worker = UdpWorker(child)
@@ -116,7 +119,7 @@ def config(config: Config) -> Config:
     dialog = {"enabled": True, "capacity": 100}
     limits = {"transactions": 3_000}
     sections = {"flood": flood, "dialog": dialog, "nat": {"ping": 0}, "limits": limits}
-    return Config.model_validate(kept | sections)
+    return Config.model_validate(kept | sections | {"routing": {"emergency": ["112"]}})
 
 
 @pytest.fixture
@@ -197,7 +200,9 @@ def test_who_never_gets_to_sleep_hears_name_servers_and_engines_all_the_same(off
 
 def test_a_mistake_in_who_has_waited_for_a_name_server_does_not_end_the_worker(office):
     office.worker.resolver.process = lambda *_: 1 / 0
+    before = time.monotonic()
     office.worker.hear(99_999, select.EPOLLIN)
+    assert before <= office.worker.worker.now, "timers begin now, not when it fell asleep"
     assert office.counted(ids.INTERNAL_ERRORS) == 1
 
 
@@ -284,6 +289,10 @@ def test_who_sleeps_is_woken_for_what_is_his(office):
     assert [each.status for each in office.ask()] == [200]
     assert [os.eventfd_read(bell) for bell in bells] == [1, 1]
     assert len(tables.inbox(1).pop(9)) == 1
+    worker, request = office.worker.worker, BYE.replace(b"of-before", b"%d" % theirs)
+    assert not worker.toolbox.owns(b"%d" % theirs)
+    assert worker.hand_over(0, SOMEWHERE.sockaddr, request), "what needs state after all"
+    assert len(tables.inbox(1).pop(9)) == 1
     for bell in bells:
         os.close(bell)
 
@@ -361,6 +370,9 @@ def test_who_has_handed_over_reads_only_what_nobody_else_does(office, left, answ
     assert kept.has(call_id_hash(request)), "its answer comes back here"
     office.worker.lifecycle.look()
     assert (office.places.phase(0), office.places.live(0)) == (WorkerPhase.DRAINING, 1)
+    layer.receive(parse(b"SIP/2.0 200 OK\r\n" + request.partition(b"\n")[2]), now)
+    office.worker.lifecycle.look()
+    assert (office.places.phase(0), office.places.live(0)) == (WorkerPhase.DRAINING, 0), "repeated"
     loop.let_time_pass(now + 40.0)
     assert not kept.has(call_id_hash(request)), "nobody waits for it any more"
     layer.serve(invite(), phone, 0, TransactionUser()).respond(486, response(486).data, now)
@@ -375,9 +387,45 @@ def test_who_has_handed_over_reads_only_what_nobody_else_does(office, left, answ
     assert (owned, loop.keeping) == ([True, False], keeping)
 
 
-@pytest.mark.parametrize(("udp_bytes", "limit"), [(900, 900), (0, None)])
-def test_requests_of_as_many_bytes_still_go_by_udp(child, udp_bytes, limit):
-    listen = ListenSettings.model_validate({"tcp": [f"127.0.0.1:{free_port()}"]})
+@pytest.mark.parametrize("left", [0, 1])
+def test_of_two_listeners_who_has_handed_over_keeps_the_one_that_goes(child, left):
+    """What is passed back from the other one is served as ever."""
+    with ExitStack() as open:
+        office, found = Office(child, open, listeners=2), []
+        for order in (WorkerCommand.SERVE, WorkerCommand.DRAIN):
+            office.order(order, 1 << left)
+            for listener in (left, 1 - left):
+                office.phone.connect(("127.0.0.1", child.listeners[listener].port))
+                found.append([each.status for each in office.ask()])
+        assert found == [[200], [200], [503], []]
+        phone = Address.parse(b"127.0.0.1", office.phone.getsockname()[1])
+        request = register("back", phone.port, domain="example.com")
+        office.worker.loop.inbox.push(1 - left, phone.sockaddr, 0, request)
+        assert [each.status for each in office.ask()] == [200]
+
+
+def test_what_a_predecessor_keeps_goes_back_to_it(child):
+    tables, child.predecessors = child.tables, {1: (4,)}
+    bell = child.inbox_eventfds[1] = os.eventfd(0, os.EFD_NONBLOCK)
+    tables.places.enter(0, 2, WorkerCommand.PREPARE)
+    tables.places.enter(1, 1, WorkerCommand.DRAIN)
+    tables.shards.spread([0])
+    tables.kept[1].add(call_id_hash(BYE))
+    assert tables.inbox(1).announce_sleep()
+    with ExitStack() as open:
+        open.callback(os.close, bell)
+        office = Office(child, open)
+        office.order(WorkerCommand.SERVE)
+        assert office.ask(BYE) == []
+        assert [(each[0], each[3]) for each in tables.inbox(1).pop(9)] == [(4, BYE)]
+        assert os.eventfd_read(bell) == 1
+
+
+@pytest.mark.parametrize(
+    ("by", "udp_bytes", "limit"), [("tcp", 900, 900), ("tcp", 0, None), ("ws", 900, None)]
+)
+def test_requests_of_as_many_bytes_still_go_by_udp(child, by, udp_bytes, limit):
+    listen = ListenSettings.model_validate({by: [f"127.0.0.1:{free_port()}"]})
     update = {"listen": listen, "streams": StreamSettings(udp_bytes=udp_bytes)}
     child.config = child.config.model_copy(update=update)
     child.streams = StreamTables.open(child.config)
@@ -386,6 +434,7 @@ def test_requests_of_as_many_bytes_still_go_by_udp(child, udp_bytes, limit):
         large, flows = worker.worker.large_requests, child.streams.flows.tables[0]
         assert (None if large is None else large.limit) == limit
         assert worker.worker.flows is child.streams.flows
+        assert worker.resolver._transports == (UDP, TCP if by == "tcp" else WS)
         assert InternalMessage.UNSENT in worker.worker.internal_messages
         flows.begin()
         for data in (response(200).data, BYE):  # and what does not goes to the connections
@@ -408,6 +457,18 @@ def test_what_the_kernel_drops_after_a_hand_over_is_counted_by_others(office):
     office.order(WorkerCommand.DRAIN)
     assert 0 < dropped < overflow()
     assert office.statistics()["sipherd:receive_drops"] == dropped
+
+
+def test_who_takes_a_dead_ones_place_counts_what_was_dropped_meanwhile(office):
+    office.places.note_drops(0, office.worker.loop.sockets[0].drops() - 5)
+    office.order(WorkerCommand.SERVE)
+    assert office.statistics()["sipherd:receive_drops"] == 5
+
+
+@pytest.mark.parametrize(("order", "reads"), [(WorkerCommand.REFUSE, 1), (WorkerCommand.LEAVE, 0)])
+def test_who_comes_while_the_server_stops_refuses_or_takes_nothing(office, order, reads):
+    office.order(order)
+    assert [each.status for each in office.ask()] == [503] * reads
 
 
 def test_who_has_handed_over_refuses_only_what_comes_to_the_addresses_that_go(office):
@@ -443,6 +504,8 @@ def test_what_a_busy_lock_kept_from_a_call_is_written_in_a_later_turn(office, li
     call.answered(response(200), b"s:2", b"192.0.2.2:5060")
     table.arena.unlock(table.stripe_at(hashed))
     assert call.state == DialogState.UNCONFIRMED
+    office.worker.worker.set_time(office.worker.worker.now + 2.0, office.worker.worker.wall_ms)
+    assert office.worker.rest_s() == IDLE_SECONDS, "it does not sleep long over that"
     office.worker.loop.let_time_pass(office.worker.worker.now + 1.0)
     assert call.state == DialogState.CONFIRMED_NA
     assert sum("dialog state changed" in line for line in lines) == 1
@@ -456,3 +519,11 @@ def test_who_sends_too_much_is_not_heard(office):
     heard = [len(office.ask()) for _ in range(30)]
     assert heard[:9] == [1] * 9
     assert heard[-1] == 0
+    assert (office.counted(ids.FLOOD_STOPPED), office.counted(ids.FLOOD_DISPLACED)) == (
+        heard.count(0),
+        0,
+    )
+    phone = Telephone("ann", Address.parse(b"127.0.0.1", office.phone.getsockname()[1]))
+    office.child.tables.shards.spread([0])
+    assert not office.ask(phone.request("INVITE", "sip:113@example.com"))
+    assert office.ask(phone.request("INVITE", "sip:112@example.com")), "but in an emergency"
