@@ -81,7 +81,7 @@ class MediaSession:
             elif name in ("received", "sent"):
                 setattr(side, name, value)
             elif name in TEXTS:
-                setattr(made, name, value.decode("ascii", "replace"))
+                setattr(made, name, value.decode("utf-8", "replace"))
             elif name in TAGS:
                 setattr(made, name, value)
         return made

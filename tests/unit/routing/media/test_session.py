@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from dataclasses import fields
 from random import Random
 
@@ -9,6 +10,7 @@ import pytest
 
 from proxy.limits.bounds import MEDIA_RECORD_BYTES, MEDIA_SIDES
 from proxy.routing.media.session import MediaSession, Side
+from proxy.shm.named_values import listed
 from proxy.sip.address import address_of
 from proxy.sip.message import Message, parse
 
@@ -54,6 +56,13 @@ def test_what_held_before_is_that_of_the_last_agreement():
         assert session.before == b"first"
     session.note(said("UPDATE", "bob", "alice", 200), b"yes", b"")
     assert (session.before, session.sides[b"alice"].received) == (b"", b"third")
+
+
+def test_an_offer_that_follows_an_agreement_crosses_none():
+    session = MediaSession(offerer=b"alice", answerer=b"bob")
+    session.sides = {b"alice": Side(b"offer"), b"bob": Side(b"yes")}
+    session.note(said("UPDATE", "bob", "alice"), b"his own", b"")
+    assert (session.before, session.sides[b"alice"].received) == (b"yes", b"offer")
 
 
 def test_who_has_only_rung_is_forgotten_when_another_one_answers():
@@ -157,9 +166,17 @@ def test_the_set_of_a_call(group, number):
 
 
 def test_whoever_goes_on_with_a_call_knows_all_of_its_media():
-    texts = {each.name: each.name for each in fields(MediaSession) if each.type == "str"}
+    texts = {each.name: f"{each.name}ü" for each in fields(MediaSession) if each.type == "str"}
     tags = {each.name: each.name.encode() for each in fields(MediaSession) if each.type == "bytes"}
     session = MediaSession(**texts, **tags)
     session.sides = {b"alice": Side(b"as it came", b"as it went"), b"bob": Side()}
     assert len(texts) + len(tags) == len(fields(MediaSession)) - 1
     assert MediaSession.decode(session.encode()) == session
+
+
+def test_of_what_cannot_be_read_nothing_is_known():
+    odd = listed([(b"\xff", b"1"), (b"group", b"\xff"), (b"engine", b"first")])
+    for data in (b"not packed", zlib.compress(odd[:-1])):
+        assert MediaSession.decode(data) == MediaSession()
+    found = MediaSession.decode(zlib.compress(odd))
+    assert (found.engine, found.engines) == ("first", 0)
