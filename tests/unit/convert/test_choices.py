@@ -119,3 +119,12 @@ def test_a_route_that_a_failure_route_calls_may_answer(tmp_path):
     kit = kit_of(tmp_path, text)
     sent = [kit.request("INVITE", f"sip:{user}@192.0.2.9")[-1] for user in "12"]
     assert [kit.answer(each, 486)[-1].message.status for each in sent] == [480, 486]
+
+
+def test_comments_stay_with_a_choice_that_is_asked_for_below_or_with_more(tmp_path):
+    lines = (
+        f"# Choose\nds_select_dst(1, 4);\n# Ask\nif ($rc > 0) {{ {RELAY} }}\n"
+        f"# Both\nif ($sp == 1 && ds_select_dst(2, 4)) {{ {RELAY} }}"
+    )
+    policy = made_of(tmp_path, ROUTE.format(lines)).files["routing.py"]
+    assert [policy.count(f"# {each}") for each in ("Choose", "Ask", "Both")] == [1, 1, 1]
