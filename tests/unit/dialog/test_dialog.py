@@ -155,6 +155,7 @@ def test_a_record_begins_with_all_that_is_known_of_a_call(hands):
     dialog.answered(response(200, cseq=7), b"s:2", b"192.0.2.2:5060")
     record = dialog.record()
     assert (record.hidden_account, record.phrase, dialog.told) == (b"a@x", b"Gone", None)
+    assert hands.create(2).record().sharing_tag == b"usual"
     assert record.timeout_at == record.due == WALL_MS // 1_000 + 20
     dialog.tell(lambda payload: {b"phrase": b"Back"})
     assert dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0, at.BYES_OPEN)
@@ -559,6 +560,8 @@ def test_a_dialog_is_found_from_either_end(hands):
     assert (leg.caller_cseq, leg.cseq) == (2, 7), "the highest of each side"
     assert hands.other.find(within(b"INFO", 2, b"a", b"c")) is None
     assert hands.other.find(within(b"INFO", 2, b"c", b"a")) is None
+    answer = parse(response(200, b"c").data.replace(b"INVITE", b"BYE"))
+    assert hands.other.find(answer) is None, "there is no other node that could tell of it"
 
 
 def test_an_invite_cannot_take_the_place_of_a_call_that_is_up(hands):
@@ -600,6 +603,8 @@ def test_an_invite_that_failed_begins_anew_under_its_did(hands, flags, is_same):
 
 def test_an_invite_that_comes_after_its_cancel_rings_nowhere(hands):
     dialog = hands.create()
+    for tracker in (hands.one, hands.other):
+        tracker.store.set_time(WALL_MS + 60_000)  # however long it has rung
     dialog.cancelled = True
     assert dialog.failed(487)
     with pytest.raises(Dispatched):
@@ -632,6 +637,11 @@ def test_an_invite_that_comes_late_makes_no_call_and_much_later_another(hands, h
         assert answering.did == did
     assert hands.one.of_invite(response(180, cseq=2), b"z9hG4bKx", beside.did) is None
     assert hands.one.of_invite(response(180), b"z9hG4bKother") is None
+    first = hands.one.open(dialog.key)
+    assert hands.one.store.remove(first.key, first.stamp), "the one beside it outlives it"
+    (did,) = {dialog.did, beside.did} - {first.did}
+    hands.one.of_invite(response(180), b"", did).provisional(response(180), b"s:2", b"d")
+    assert hands.one.find(within(b"INFO", 2), did).did == did
 
 
 def test_an_invite_that_is_worked_on_has_not_lost_its_worker(hands):
@@ -709,6 +719,9 @@ def test_an_answer_that_has_crossed_a_cancel_is_noted(hands):
     dialog.cancelled = True
     dialog.answered(response(200), b"s:2", b"192.0.2.2:5060")
     assert dialog.record().flags == at.RACE | at.CANCELLED
+    hands.one.find(within(b"ACK", 1)).acknowledged()
+    with pytest.raises(Dispatched):
+        hands.other.create(invite(), b"s:1")
     other = hands.create(2)
     other.cancelled = True
     assert other.failed(487)
@@ -1177,6 +1190,7 @@ def test_a_moment_of_0_never_comes():
     record = replace(talking(at.PING_CALLER), timeout_at=0, due=0)
     assert end_due(record, T0 + 30, EVERY) == EndReason.NONE
     assert pings_due(record, T0 + 30, EVERY) == []
+    assert next_due(replace(record, flags=0), T0, EVERY) == 0
 
 
 def test_pings_come_at_multiples_of_their_interval():
@@ -1276,7 +1290,11 @@ def test_an_ended_dialog_waits_for_late_messages_and_for_whoever_has_to_hear():
 def test_a_crowded_table_keeps_calls_that_go_on_and_graves_of_this_second(tmp_path):
     hands = Hands(tmp_path, replicated=True)
     sweep, store = Sweep(hands.one), hands.one.store
-    calls = [hands.create(number) for number in range(90)]
+    calls, crowded = [], []
+    for number in range(90):
+        calls.append(hands.create(number))
+        crowded.append(sweep.is_crowded)
+    assert crowded.count(False) == 75
     for each in calls[:10]:
         assert each.failed(486)
     assert all(store.clear(each.key) for each in calls[:4])

@@ -164,7 +164,8 @@ def test_a_later_field_is_one_line_and_stays_where_nobody_knows_it():
     assert decode(KEY, encode(found)) == found
     read = form.read(bytes(layout.LEG), lambda at: leg_string(payload, layout.HEAD, at))
     assert NextLeg(**read).colour == b"red"
-    assert not is_plausible_record(with_string(payload, layout.LATER, b"no list"))
+    for each in (payload, encode(DialogRecord(KEY))):
+        assert not is_plausible_record(with_string(each, layout.LATER, b"no list"))
 
 
 def test_what_0_1_0_buries_has_ended():

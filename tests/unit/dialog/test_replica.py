@@ -326,6 +326,9 @@ def test_what_is_buried_says_only_that_it_has_ended():
     assert (left.answered_ms, left.end_reason, left.branch) == (was.answered_ms, 1, 77)
     assert left.flags == at.RACE | at.SEALED | at.WRITTEN
     assert (left.profiles, left.callees, left.from_uri) == ([], [], b"")
+    assert left.due == at.NEVER
+    hung_up = Leg(b"to", state=DialogState.DELETED, flags=at.LEG_HAS_BYE)
+    assert FORM.merge(grave, ended(callees=[hung_up])) is grave
 
 
 def test_a_grave_goes_when_every_node_knows():
@@ -436,6 +439,7 @@ def test_a_callee_does_not_begin_among_the_later_fields_of_another():
     assert FORM.sound(bytes(whole))
     whole[at.HEAD + at.LEG + at.LEG_AT_STRINGS] -= 1
     assert not FORM.sound(bytes(whole))
+    assert not FORM.sound(body(callees=[first]).replace(b"\x06colour", b"\x60colour"))
 
 
 def test_a_key_has_a_call_id_and_a_tag():

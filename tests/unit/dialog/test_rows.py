@@ -98,6 +98,14 @@ def test_the_columns_are_opensips():
     assert dialog_row(ringing)["callee_sock"] == "udp:192.0.2.8:5070"
 
 
+def test_a_column_has_as_much_of_a_text_as_fits():
+    record = up(from_uri=b"\xff" + b"x" * 300)
+    record.callees[1].sdp = b"v=1"
+    row = dialog_row(record)
+    assert row["from_uri"] == "\ufffd" + "x" * 254
+    assert dict(split(row["vars"]))[b"ucSDP"] == b"v=1", "of the callee that is up"
+
+
 def test_no_variable_of_a_policy_passes_for_the_version():
     row = dialog_row(up(variables={b"_v": b"0" * 16}))
     assert basis_of(row) == up().version
@@ -339,6 +347,7 @@ def test_a_large_call_goes_without_its_session_descriptions():
     expected = deepcopy(record)
     for side in (expected.caller, *expected.callees):
         side.sdp = b""
+    assert found.caller == expected.caller
     assert found.callees == expected.callees[1:], "and without who only rings"
     for leg in record.callees:
         leg.routes = b"r" * 5_000
@@ -353,7 +362,7 @@ def test_a_row_that_opensips_wrote_anew_counts_as_changed_by_others():
     anew = joined(list(split(row["vars"]))[::-1])
     assert (version_of(row), version_of(row | {"vars": anew})) == (record.version, 0)
     assert basis_of(row | {"vars": anew}) == record.version
-    for dropped in (None, b"_v#1#17|", b"_v#1#%b|" % (b"x" * 16)):
+    for dropped in (None, b"_v#1#17|", b"_v#1#17", b"_v#1#%b|" % (b"x" * 16)):
         assert basis_of(row | {"vars": dropped}) == version_of(row | {"vars": dropped}) == 0
     assert basis_of(row | {"vars": b"_v#1#%b|" % (b"1" * 17)}) == 0
     assert read_row(row | {"vars": anew}) == record, "nothing is new in it"
@@ -364,6 +373,7 @@ def test_a_row_that_opensips_wrote_anew_counts_as_changed_by_others():
 def test_what_opensips_emptied_is_known():
     """It does so at each change, unless `db_flush_vals_profiles` is set."""
     record = up(variables={b"account": b"17"})
+    record.caller.contact = b"sip:" + b"x" * 300  # more than its column has
     row = dialog_row(record) | {
         "vars": None,
         "profiles": None,
@@ -372,6 +382,7 @@ def test_what_opensips_emptied_is_known():
     }
     found = read_row(row, deepcopy(record))
     assert found.flags == at.PING_CALLER
+    assert found.caller == record.caller
     assert (found.variables, found.profiles) == (record.variables, record.profiles)
     assert (found.did, found.version, found.callees[1].cseq) == (record.did, 0, 30)
     assert read_row(row).profiles == []
