@@ -326,9 +326,20 @@ class Joints(MovedCalls):
         if dialog is not None and joint is not None and self.is_forsaken(answer, dialog, joint):
             self.drop(dialog.key, answer.to_tag)
             return True
+        if dialog is not None and joint is not None and is_too_late(answer, dialog, joint):
+            self.turn_away(answer, dialog)
+            return True
         if joint is not None and joint.key and self.bring(joint.key, response.data):
             return True
         return dialog is not None and self.acknowledges(answer, dialog)
+
+    def turn_away(self, answer: Message, dialog: Dialog) -> None:
+        """ACK and BYE for a second callee (RFC 3261 §13.2.2.4); from then on that ACK alone."""
+        leg = dialog.record().callee(answer.to_tag)
+        if leg is not None and leg.is_confirmed:
+            self.drop(dialog.key, answer.to_tag)
+        else:
+            self.acknowledge(End(dialog.key, dialog.did, answer.to_tag, False), answer.cseq, b"")
 
     def acknowledges(self, answer: Message, dialog: Dialog) -> bool:
         """Send the ACK of a re-INVITE for whose answer nobody waits any more; False: it is another.
@@ -373,6 +384,13 @@ class Joints(MovedCalls):
         """A call has ended by us: so does the one that it is joined with, or was to be."""
         self.transfer(dialog.key).cancel()
         self.end_partner(dialog, reason)
+
+
+def is_too_late(answer: Message, dialog: Dialog, joint: Joint) -> bool:
+    """Whether another callee than who is talked to has taken a call of ours."""
+    is_other = bool(joint.is_caller) and joint.tag not in (b"", find_tag(dialog))
+    is_taken = answer.cseq_method == "INVITE" and 200 <= answer.status < 300
+    return is_other and is_taken and dialog.from_caller
 
 
 def in_vain(dialog: Dialog, request: Message) -> int:

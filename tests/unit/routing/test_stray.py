@@ -8,6 +8,7 @@ import pytest
 
 from proxy.limits.bounds import SPIRALS
 from proxy.sip.address import Address
+from tests.scenarios.flow import Flow
 from tests.scenarios.telephone import Telephone
 from tests.unit.routing.bench import CALLER, request, with_policy, world
 from workers.testing.fake_worker import address
@@ -103,3 +104,22 @@ def test_each_phone_of_a_user_may_hang_up_a_call_to_the_world(tmp_path, host):
         here.deliver(Telephone("alice", address(at)).register(call_id=at), address(at))
     cancel = request("CANCEL", uri="sip:eve@198.51.100.9").data
     assert [each.line[:6] for each in here.deliver(cancel, Address.parse(host, 5060))] == ["CANCEL"]
+
+
+@pytest.mark.parametrize("status", [180, 200])
+def test_who_takes_a_transferred_call_late_and_after_a_death_is_hung_up_on(tmp_path, status):
+    """RFC 3261 §13.2.2.4: the server is its caller. It hears the answer by its own address."""
+    flow = Flow(tmp_path)
+    flow.run(["world dialogs=100", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
+    flow.run(["registered carol 192.0.2.3:5060", "registered late 192.0.2.4:5060 user=carol"])
+    flow.run(["invite alice bob", "reply bob 200", "ack alice"])
+    flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@example.com>"', "wait 0"])
+    described = 'headers="Content-Type: application/sdp" body=sound'
+    flow.run([f"reply carol 200 {described}", "wait 0", f"reply alice 200 {described}", "forget"])
+    heard = []
+    for name in ("late", "late", "carol"):
+        answer = flow.phones[name].reply(status, "INVITE")
+        for back in flow.world.deliver(answer, flow.phones[name].at):
+            heard += [each.line[:3] for each in flow.world.deliver(back.data, back.to)]
+    assert heard == ["ACK", "BYE", "ACK"] * (status == 200)
+    assert flow.run(["dialog carol INFO"])[0].startswith("alice <- INFO")
