@@ -92,11 +92,11 @@ class ProvisionedTable:
         return [str(values[at]) for at in self._key_at]
 
     def look(
-        self, connection: Connection, former: Mapping[int, SeenPage]
+        self, connection: Connection, former: Mapping[int, SeenPage], doubtful: set[int]
     ) -> tuple[dict[int, SeenPage], Seen]:
-        """All pages, and what may have changed since `former` were seen."""
+        """All pages, and what may have changed since `former` were seen, or is `doubtful`."""
         pages: dict[int, SeenPage] = {}
-        found = Seen(set(), {}, {})
+        found = Seen(set(doubtful), {}, {})
         if connection.dialect.name == "sqlite":  # what is as it was need not be decoded
             driver: Any = connection.connection.driver_connection
             decode, driver.text_factory = driver.text_factory, bytes
@@ -115,12 +115,14 @@ class ProvisionedTable:
         pages: dict[int, SeenPage],
         found: Seen,
     ) -> None:
+        doubtful = set(found.numbers)
         for place, some in groupby(self._all(connection), self._place_of):
             rows = list(some)
             page, seen = former.get(place), hash(tuple(rows))
             if page is not None and page.seen == seen:
                 pages[place] = page
-                if self.is_unique:  # else some of a record's rows may stand in other pages
+                # Without unique columns some of a record's rows may stand in other pages.
+                if self.is_unique and (not doubtful or doubtful.isdisjoint(page.numbers)):
                     continue
             else:
                 page = pages[place] = self._read(seen, rows, found.keys)

@@ -99,7 +99,7 @@ class ProvisionedRows:
         self._emptied_at: dict[str, int] = {}
         self._refused: set[tuple[str, int]] = set()
         self._pages: dict[str, dict[int, SeenPage]] = {}  # as they were at the last look
-        self._doubtful: dict[str, set[int]] = {}  # records that may come back
+        self._doubtful: dict[str, set[int]] = {}  # records that may be others in the same pages
         self._traces: Any = None  # by which a database shows that somebody has written
 
     # -- what is known -----------------------------------------------------------------------------
@@ -152,7 +152,8 @@ class ProvisionedRows:
                 self._refuse(name, 0, error)
             else:
                 self._refused.discard((name, 0))
-        self._traces = traces
+        if not changes:  # else they may be later than the traces, and be undone without any
+            self._traces = traces
         return changes
 
     def _is_touched(self, connection: Connection) -> bool:
@@ -167,9 +168,9 @@ class ProvisionedRows:
         if not former:
             numbers.update(self.known.tables[name])
         self.tables[name], (pages, seen) = self.reading.transaction(
-            partial(_look, name=name, former=former)
+            partial(_look, name=name, former=former, doubtful=numbers)
         )
-        changed = self.known.changed(name, numbers | seen.numbers, seen.sums)
+        changed = self.known.changed(name, seen.numbers, seen.sums)
         gone = {number for number in changed if number not in seen.sums}
         if self._is_doubtful(
             name, len(gone), sum(len(page.numbers) for page in pages.values()), now_ms
@@ -294,7 +295,11 @@ class ProvisionedRows:
             self._refuse(table.name, number_of(table.name, some[0].key), error)
             return []
         for _, key, state in states:
-            self.known.put(table.name, number_of(table.name, key), state)
+            number = number_of(table.name, key)
+            self.known.put(table.name, number, state)
+            # Who undoes this before the next look leaves pages and checksums as they were.
+            self._doubtful.setdefault(table.name, set()).add(number)
+            self._traces = None
         return [key for _, key, _ in states]
 
     def _write(
@@ -340,10 +345,10 @@ class ProvisionedRows:
 
 
 def _look(
-    connection: Connection, name: str, former: dict[int, SeenPage]
+    connection: Connection, name: str, former: dict[int, SeenPage], doubtful: set[int]
 ) -> tuple[ProvisionedTable, tuple[dict[int, SeenPage], Seen]]:
     table = ProvisionedTable(connection, name)
-    return table, table.look(connection, former)
+    return table, table.look(connection, former, doubtful)
 
 
 def _traces(connection: Connection, tables: list[str]) -> Any:

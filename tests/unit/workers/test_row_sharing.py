@@ -326,3 +326,53 @@ def test_what_was_written_in_the_last_seconds_may_be_written_again_unseen(is_new
     dialect = SimpleNamespace(name="mysql", is_mariadb=True)
     connection: Any = SimpleNamespace(dialect=dialect, execute=lambda *_: found)
     assert (_traces(connection, ["domain"]) == rows) is not is_new
+
+
+def pass_on(one: Side, other: Side) -> dict[str, Any]:
+    """What has changed at the other one when it has asked once; nobody looks at its tables."""
+    rows = other.thread._rows
+    return rows.take(one.thread._rows.answer(0, rows.known.sums))
+
+
+def look(side: Side, later_s: int = 0) -> dict[str, Any]:
+    found = side.thread._rows.look(wall_ms() + later_s * 1_000)
+    return {table: sorted(keys) for table, keys in found.items()}
+
+
+@pytest.fixture
+def by_checksums(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As in PostgreSQL and MySQL, a write that is undone leaves no trace."""
+    query = "SELECT * FROM domain"
+    monkeypatch.setattr(provisioning, "_traces", lambda at, _: at.exec_driver_sql(query).all())
+
+
+@pytest.mark.usefixtures("by_checksums")
+def test_what_came_from_another_node_and_is_undone_at_once_is_undone_there(child, tmp_path):
+    one, other = (Side(child, tmp_path, number, "domain") for number in (1, 2))
+    first = "INSERT INTO domain (id, domain, attrs) VALUES (1, 'a', 'old')"
+    in_database(one, first), look(one), look(other), pass_on(one, other), look(other)
+    for change, undoing, key in (
+        ("UPDATE domain SET attrs = 'new'", "UPDATE domain SET attrs = 'old'", "a"),
+        ("INSERT INTO domain (domain) VALUES ('b')", "DELETE FROM domain WHERE id > 1", "b"),
+        ("DELETE FROM domain", first, "a"),
+    ):
+        assert look(other) == {}
+        in_database(one, change), look(one), pass_on(one, other), in_database(other, undoing)
+        assert look(other) == pass_on(other, one) == {"domain": [[key]]}
+        assert in_database(one, "SELECT domain, attrs FROM domain") == [("a", "old")]
+
+
+@pytest.mark.usefixtures("by_checksums")
+def test_what_is_written_during_a_look_and_undone_after_it_is_undone(child, tmp_path, monkeypatch):
+    side, traces = Side(child, tmp_path, 1, "domain"), provisioning._traces
+
+    def come_between(*asked: Any) -> Any:
+        monkeypatch.setattr(provisioning, "_traces", traces)
+        found = traces(*asked)
+        in_database(side, "INSERT INTO domain (domain) VALUES ('a')")
+        return found
+
+    monkeypatch.setattr(provisioning, "_traces", come_between)
+    assert look(side) == {"domain": [["a"]]}
+    in_database(side, "DELETE FROM domain")
+    assert look(side) == {"domain": [["a"]]}
