@@ -13,9 +13,9 @@ from workers.child import Child
 from workers.gateways import ROUTING
 from workers.internal_messages import InternalMessage, send_internal
 from workers.storage.gateway_tables import GatewayTables
-from workers.tables.users import ADDRESSES, DOMAINS
+from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS
 
-LISTS: Final = {"domain": DOMAINS, "address": ADDRESSES}
+LISTS: Final = {"domain": DOMAINS, "address": ADDRESSES, "dialplan": DIALPLAN}
 USERS: Final = {"subscriber", "dbaliases", "uri"}
 MANY: Final = 200  # of more users whatever is cached is forgotten
 

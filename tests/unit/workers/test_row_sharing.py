@@ -17,7 +17,7 @@ import pytest
 from proxy.routing.auth.answer_cache import FOUND
 from proxy.routing.auth.user_questions import AliasQuestion, UrisQuestion
 from proxy.storage.kinds import Kind, StorageQuery
-from proxy.storage.provisioned import BUCKETS
+from proxy.storage.provisioned import BUCKETS, number_of
 from proxy.storage.row_messages import Answer, decode, encode_answer, encode_root
 from tests.unit.workers.test_live_settings import with_one
 from workers.cached_answers import cache_of, kept_under
@@ -34,7 +34,8 @@ from workers.storage.reachable import Unavailable
 from workers.storage.row_readers import MANY, RowReaders
 from workers.storage.setup import create
 from workers.storage.subscribers import add_user
-from workers.tables.users import ADDRESSES, DOMAINS
+from workers.supervisor.resources import ORDERS_BYTES
+from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS
 
 TABLES = ("subscriber", "domain")
 
@@ -245,13 +246,8 @@ def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatc
     talk(one, other)
     assert in_database(other, "SELECT COUNT(*) FROM domain") == [(2 * PAGE + 1,)]
     monkeypatch.setattr(provisioning, "PAGE", 100)
-    monkeypatch.setattr(provisioning, "MESSAGE_BYTES", 1)
     rows = one.thread._rows
     assert Side(child, tmp_path, 1).thread._rows.known.tables == rows.known.tables, "after a start"
-    first = rows.answer(0, [0] * BUCKETS)
-    second = rows.answer(first.following, [0] * BUCKETS)
-    assert 0 < first.following < second.following, "an answer has to pass between processes"
-    assert not [each for each in first.records if each in second.records]
 
 
 @pytest.fixture
@@ -267,8 +263,10 @@ def test_whoever_remembers_a_row_has_it_read_anew(child):
     asked: list[Any] = []
     readers = RowReaders(child, SimpleNamespace(ask=asked.append))  # type: ignore[arg-type]
     readers.changed({"domain": [["new.example"]], "address": [["1"]], "rtpengine": [["1"]]})
+    readers.changed({"dialplan": [["1"]]})
     told = [data for *_, data in child.tables.inbox(0).pop(9)]
-    assert sorted(told) == [bytes((InternalMessage.RELOAD_LIST, n)) for n in (DOMAINS, ADDRESSES)]
+    lists = (DOMAINS, ADDRESSES, DIALPLAN)
+    assert sorted(told) == [bytes((InternalMessage.RELOAD_LIST, number)) for number in lists]
     assert not asked
     child.config = with_one(child.config, "media", "table", "rtpengine")
     for table in ("dispatcher", "dr_rules", "dr_carriers", "rtpengine"):
@@ -376,3 +374,28 @@ def test_what_is_written_during_a_look_and_undone_after_it_is_undone(child, tmp_
     assert look(side) == {"domain": [["a"]]}
     in_database(side, "DELETE FROM domain")
     assert look(side) == {"domain": [["a"]]}
+
+
+@pytest.mark.parametrize(("records", "letters"), [(5_000, 0), (40, 5_000)])
+def test_each_answer_passes_between_processes(child, tmp_path, records, letters):
+    """Many removals, which have no rows, or a few long rows."""
+    side, keys = Side(child, tmp_path, 1, "domain"), [[f"{n}.example"] for n in range(records)]
+    rows = side.thread._rows
+    if letters:
+        values = ", ".join(f"('{name}', '{'ü' * letters}')" for (name,) in keys)
+        in_database(side, f"INSERT INTO domain (domain, attrs) VALUES {values}")
+    look(side)
+    if not letters:
+        rows._note("domain", [(key, number_of("domain", key), 0) for key in keys], wall_ms())
+    answers = [rows.answer(0, [1] * BUCKETS)]
+    while answers[-1].following:
+        answers.append(rows.answer(answers[-1].following, [1] * BUCKETS))
+    assert max(len(encode_answer(0, each)) for each in answers) < ORDERS_BYTES // 2
+    assert sorted(record.key for each in answers for record in each.records) == sorted(keys)
+
+
+def test_a_number_is_changed_though_python_hashes_both_alike(child, tmp_path):
+    side = Side(child, tmp_path, 1, "dr_rules")
+    in_database(side, "INSERT INTO dr_rules (groupid, prefix, priority) VALUES ('0', '49', -1)")
+    look(side), in_database(side, "UPDATE dr_rules SET priority = -2")
+    assert look(side) == {"dr_rules": [["49", "0"]]}
