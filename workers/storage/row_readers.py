@@ -16,7 +16,7 @@ from workers.storage.gateway_tables import GatewayTables
 from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS
 
 LISTS: Final = {"domain": DOMAINS, "address": ADDRESSES, "dialplan": DIALPLAN}
-USERS: Final = {"subscriber", "dbaliases", "uri"}
+USERS: Final = {"subscriber": 2, "dbaliases": 2, "uri": 3}  # with the columns of their usual keys
 MANY: Final = 200  # of more users whatever is cached is forgotten
 
 Changes = Mapping[str, list[list[str]]]
@@ -38,7 +38,7 @@ class RowReaders:
         read = {config.media.table, *(each.table for each in config.gateways.values())}
         if read & {ROUTING if name.startswith("dr_") else name for name in changes}:
             self._gateways.ask(StorageQuery(Kind.GATEWAYS, 0, 0, []))
-        if USERS & changes.keys():
+        if USERS.keys() & changes.keys():
             self._forget(changes)
 
     def _forget(self, changes: Changes) -> None:
@@ -46,7 +46,8 @@ class RowReaders:
         if tables is None:
             return
         answers = cache_of(self._child, tables)
-        if sum(len(changes.get(name, ())) for name in USERS) > MANY:
+        are_usual = [len(key) == USERS[name] for name in USERS for key in changes.get(name, ())]
+        if len(are_usual) > MANY or not all(are_usual):  # another key does not say who it is
             forget_all(self._child, answers)
             return
         for key in self._kept(changes):
@@ -57,5 +58,5 @@ class RowReaders:
             yield from kept_under(self._child.config, user, domain)
         for user, domain in changes.get("dbaliases", ()):
             yield AliasQuestion(user.encode(), plain_domain(domain.encode())).key
-        for user, domain, *_ in changes.get("uri", ()):
+        for user, domain, _ in changes.get("uri", ()):
             yield UrisQuestion(user.encode(), plain_domain(domain.encode())).key

@@ -274,16 +274,24 @@ def test_whoever_remembers_a_row_has_it_read_anew(child):
         assert asked.pop().kind == Kind.GATEWAYS
 
 
-@pytest.mark.parametrize("others", [0, MANY])
-def test_what_is_cached_of_a_user_goes_with_his_row(child, others):
+@pytest.mark.parametrize(
+    ("more", "is_kept"),
+    [
+        ({"uri": [["carol", "example.com", "c"]] * (MANY - 1)}, True),
+        ({"uri": [["carol", "example.com", "c"]] * MANY}, False),
+        ({"subscriber": [["7"]]}, False),  # of a table that has other unique columns, or none
+        ({"dbaliases": [["7"]]}, False),
+    ],
+)
+def test_what_is_cached_of_a_user_goes_with_his_row(child, more, is_kept):
     now = int(time.time())
     answers = cache_of(child, child.tables.access)
-    keys = [kept_under(child.config, user, "example.com")[0] for user in ("alice", "bob")]
+    keys = [kept_under(child.config, user, "example.com")[-1] for user in ("alice", "bob")]
     for key in keys:
         answers.keep(key, FOUND, b"", now)
-    users = [["alice", "example.com"], *([str(n), "example.com"] for n in range(others))]
-    RowReaders(child, None).changed({"subscriber": users})  # type: ignore[arg-type]
-    assert [answers.is_fresh(answers.look(key), now) for key in keys] == [False, others == 0]
+    changes = {"subscriber": [["alice", "example.com"]]} | more
+    RowReaders(child, None).changed(changes)  # type: ignore[arg-type]
+    assert [answers.is_fresh(answers.look(key), now) for key in keys] == [False, is_kept]
 
 
 @pytest.mark.parametrize(("table", "kind"), [("dbaliases", AliasQuestion), ("uri", UrisQuestion)])
@@ -292,7 +300,8 @@ def test_what_is_cached_of_other_names_goes_with_their_rows(child, table, kind):
     keys = [kind(user, b"example.com").key for user in (b"alice", b"bob")]
     for key in keys:
         answers.keep(key, FOUND, b"", now)
-    RowReaders(child, None).changed({table: [["alice", "Example.com"]]})  # type: ignore[arg-type]
+    name = ["alice", "Example.com", *(["sales"] if table == "uri" else [])]
+    RowReaders(child, None).changed({table: [name]})  # type: ignore[arg-type]
     assert [answers.is_fresh(answers.look(key), now) for key in keys] == [False, True]
 
 
