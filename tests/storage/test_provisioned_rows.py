@@ -13,7 +13,7 @@ from proxy.storage.row_messages import decode, encode_answer
 from tests.unit.storage.sharing import LOG
 from workers.storage.provisioned_table import PAGE
 from workers.storage.provisioning import ProvisionedRows
-from workers.storage.setup import with_database
+from workers.storage.setup import create, with_database
 from workers.storage.subscribers import add_user
 
 # The statements are the same for both kinds of databases; tables take a second on the other.
@@ -77,8 +77,6 @@ def meet(*nodes: Node) -> None:
 @pytest.fixture
 def urls(request: pytest.FixtureRequest, url: str, tmp_path: Any) -> tuple[str, str]:
     """Two databases of a kind."""
-    from workers.storage.setup import create
-
     if url.startswith("sqlite"):
         second = f"sqlite:///{tmp_path}/second.db"
     else:
@@ -224,3 +222,17 @@ def test_a_table_of_ones_own_whose_key_is_a_text(urls):
     assert ("c2400", 7) in two.sql(query)
     for node in nodes:
         node.rows.close()
+
+
+@pytest.mark.parametrize("empty_url", ["sqlite", "postgresql"], indirect=True)
+def test_a_table_that_is_gone_holds_up_no_other(url, tmp_path):
+    create(second := f"sqlite:///{tmp_path}/second.db")
+    one, two = (Node(at, each, ("domain", "address")) for at, each in enumerate((url, second), 1))
+    one.sql("INSERT INTO address (ip) VALUES ('192.0.2.7')"), one.look()
+    one.sql("DROP TABLE address")
+    one.sql("INSERT INTO domain (domain) VALUES ('example.com')")
+    one.look(), two.look(), two.ask(one)
+    assert two.sql("SELECT domain FROM domain") == [("example.com",)]
+    one.sql("DROP TABLE domain")
+    assert one.look() == {}
+    one.rows.close(), two.rows.close()

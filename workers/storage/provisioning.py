@@ -28,6 +28,7 @@ from proxy.storage.provisioned import (
     KnownRecord,
     KnownRecords,
     bounds_of,
+    bucket_of,
     first_version,
     is_sudden,
     next_version,
@@ -44,6 +45,7 @@ from proxy.storage.row_messages import (
     encode_ask,
     encode_root,
     mark_of,
+    size_of,
 )
 from proxy.storage.statements import keep_notes
 from workers.child import Child
@@ -149,6 +151,7 @@ class ProvisionedRows:
                 if keys := self._look_at(name, now_ms):
                     changes[name] = keys
             except (BadStatement, SipherdError) as error:
+                self.tables.pop(name, None)  # or each answer would fail at it
                 self._refuse(name, 0, error)
             else:
                 self._refused.discard((name, 0))
@@ -227,24 +230,24 @@ class ProvisionedRows:
         full = 1 + sum(map(len, self.known.tables.values())) // BUCKETS  # of an average bucket
         at_once = min(max(RECORDS_AT_ONCE // full, 1), RECORDS_AT_ONCE // 2)
         for some in parts(list(self.known.differing(theirs, first)), at_once):
-            if size >= MESSAGE_BYTES:
-                return self._answer(records, some[0])
-            for record in self.reading.transaction(partial(self._records, buckets=some)):
-                length = sum(len(str(value)) for row in record.rows for value in row)
-                if length > LONGEST_BYTES:
-                    self._refuse(
-                        record.table, 0, f"the rows of {record.key} are too long to be told"
-                    )
-                    continue
-                size += length
-                records.append(record)
+            found = self.reading.transaction(partial(self._records, buckets=some))
+            for bucket in sorted(found):
+                if size >= MESSAGE_BYTES:
+                    return self._answer(records, bucket)
+                for record in found[bucket]:
+                    if (length := size_of(record)) > LONGEST_BYTES:
+                        reason = f"the rows of {record.key} are too long to be told"
+                        self._refuse(record.table, number_of(record.table, record.key), reason)
+                        continue
+                    size += length
+                    records.append(record)
         return self._answer(records, 0)
 
     def _answer(self, records: list[Record], following: int) -> Answer:
         columns = {each: self.tables[each].columns for each in {r.table for r in records}}
         return Answer(columns, records, following)
 
-    def _records(self, connection: Connection, buckets: Sequence[int]) -> list[Record]:
+    def _records(self, connection: Connection, buckets: Sequence[int]) -> dict[int, list[Record]]:
         """What is known of some buckets' records, unless somebody has just changed their rows."""
         inside = or_(*(_note.id.between(*bounds_of(bucket)) for bucket in buckets))
         query = select(_note.table_name, _note.row_key).where(inside)
@@ -252,7 +255,7 @@ class ProvisionedRows:
         for name, key in connection.execute(query):
             if name in self.tables:
                 keys[name].append(orjson.loads(key))
-        found = []
+        found: dict[int, list[Record]] = defaultdict(list)
         for name, some in keys.items():
             table = self.tables[name]
             rows = table.fetch(connection, some)
@@ -262,7 +265,8 @@ class ProvisionedRows:
                 here = rows.get(number, [])
                 if state is not None and state.here == table.sum_of(here):
                     values = [list(row.values) for row in here]
-                    found.append(Record(name, key, state.version, state.told, values))
+                    record = Record(name, key, state.version, state.told, values)
+                    found[bucket_of(number)].append(record)
         return found
 
     def take(self, answer: Answer) -> dict[str, Keys]:
@@ -362,11 +366,13 @@ def _traces(connection: Connection, tables: list[str]) -> Any:
         rows = connection.execute(_WRITTEN, {"tables": tables}).all()
         return rows if not any(row.is_new for row in rows) else time.monotonic()
     if kind_of(connection.dialect) == "postgresql":
-        sums = (
+        there = inspect(connection).get_table_names()
+        sums = [
             f"SELECT '{name}', sum(hashtextextended(row::text, 0)) FROM \"{name}\" AS row"
             for name in tables
-        )
-        return connection.exec_driver_sql(" UNION ALL ".join(sums)).all()
+            if name in there
+        ]
+        return connection.exec_driver_sql(" UNION ALL ".join(sums)).all() if sums else []
     names = ", ".join(f"`{name}`" for name in tables)
     return connection.exec_driver_sql(f"CHECKSUM TABLE {names}").all()
 
