@@ -136,6 +136,11 @@ def is_sudden(gone: int, left: int) -> bool:
     return gone > FEW and gone > left
 
 
+def bucket_of(number: int) -> int:
+    """The bucket of a record."""
+    return number >> _SHIFT
+
+
 def bounds_of(bucket: int) -> tuple[int, int]:
     """The first and the last number of the records in a bucket."""
     return bucket << _SHIFT, (bucket + 1 << _SHIFT) - 1

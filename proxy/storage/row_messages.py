@@ -72,8 +72,16 @@ def encode_answer(mark: int, answer: Answer) -> bytes:
     """A ROWS."""
     records = [tuple(record) for record in answer.records]
     told = {"columns": answer.columns, "rows": records, "next": answer.following}
-    said = orjson.dumps(told, default=_plain, option=orjson.OPT_PASSTHROUGH_DATETIME)
-    return _HEAD.pack(ROWS, mark) + said
+    return _HEAD.pack(ROWS, mark) + _json(told)
+
+
+def size_of(record: Record) -> int:
+    """The bytes that a record takes in a ROWS."""
+    return len(_json(tuple(record)))
+
+
+def _json(said: object) -> bytes:
+    return orjson.dumps(said, default=_plain, option=orjson.OPT_PASSTHROUGH_DATETIME)
 
 
 def decode(data: bytes) -> tuple[int, int, int | tuple[int, array[int]] | Answer]:

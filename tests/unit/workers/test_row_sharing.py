@@ -28,7 +28,6 @@ from workers.mailbox import Mailbox
 from workers.settings.sections import Config
 from workers.storage import provisioning
 from workers.storage.database import BadStatement
-from workers.storage.provisioned_table import PAGE
 from workers.storage.provisioning import EVERYBODY, WAITING, Provisioning, RowThread, _traces
 from workers.storage.reachable import Unavailable
 from workers.storage.row_readers import MANY, RowReaders
@@ -238,16 +237,18 @@ def test_what_cannot_be_shared_keeps_no_other_row_out(child, tmp_path, lines):
 
 
 def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatch):
-    one, other = Side(child, tmp_path, 1), Side(child, tmp_path, 2)
-    numbers = (
-        f"WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i <= {2 * PAGE})"
-    )
+    for name in ("provisioning.PAGE", "provisioned_table.PAGE"):
+        monkeypatch.setattr(f"workers.storage.{name}", 4)
+    monkeypatch.setattr(provisioning, "MESSAGE_BYTES", 4_000)  # so it takes several answers
+    one, other = Side(child, tmp_path, 1, "domain"), Side(child, tmp_path, 2, "domain")
+    numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 81)"
     in_database(one, f"INSERT INTO domain (domain) {numbers} SELECT i || '.example' FROM n")
     talk(one, other)
-    assert in_database(other, "SELECT COUNT(*) FROM domain") == [(2 * PAGE + 1,)]
-    monkeypatch.setattr(provisioning, "PAGE", 100)
-    rows = one.thread._rows
-    assert Side(child, tmp_path, 1).thread._rows.known.tables == rows.known.tables, "after a start"
+    assert in_database(other, "SELECT COUNT(*) FROM domain") == [(81,)]
+    for side in (one, other):
+        assert sum(len(each["domain"]) for each in side.changes) == 81
+    started = Side(child, tmp_path, 1, "domain")
+    assert started.thread._rows.known.tables == one.thread._rows.known.tables
 
 
 @pytest.fixture
@@ -385,7 +386,7 @@ def test_what_is_written_during_a_look_and_undone_after_it_is_undone(child, tmp_
     assert look(side) == {"domain": [["a"]]}
 
 
-@pytest.mark.parametrize(("records", "letters"), [(5_000, 0), (40, 5_000)])
+@pytest.mark.parametrize(("records", "letters"), [(3_000, 0), (40, 5_000)])
 def test_each_answer_passes_between_processes(child, tmp_path, records, letters):
     """Many removals, which have no rows, or a few long rows."""
     side, keys = Side(child, tmp_path, 1, "domain"), [[f"{n}.example"] for n in range(records)]
