@@ -118,7 +118,8 @@ class ProvisionedTable:
         doubtful = set(found.numbers)
         for place, some in groupby(self._all(connection), self._place_of):
             rows = list(some)
-            page, seen = former.get(place), hash(tuple(rows))
+            # Of their text: -1 and -2 have one hash, and PostgreSQL's arrays and JSON have none.
+            page, seen = former.get(place), hash(repr([*map(tuple, rows)]))
             if page is not None and page.seen == seen:
                 pages[place] = page
                 # Without unique columns some of a record's rows may stand in other pages.
