@@ -31,6 +31,7 @@ DRIVERS: Final = {
 ENVIRONMENT: Final = "env:"
 FILE: Final = "file:"
 HOST: Final = re.compile(r"[\w.:-]+")
+LOGIN: Final = re.compile(r"://[^:/]*(?::[^@]*)?@")  # as SQLAlchemy reads it: # ? / may be in it
 TIMES: Final = ("socket_timeout", "socket_connect_timeout")
 FILES: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 
@@ -38,10 +39,7 @@ FILES: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 def read_url(value: str, folder: Path) -> str:
     """The URL that `value` is, or that the variable `env:NAME` or the file `file:NAME` holds."""
     url = kept_elsewhere(value, folder).strip()
-    try:
-        parts = urlsplit(url)
-    except ValueError:  # whose text may have the password
-        raise ValueError("has a sign that no URL may have there: write %5B for a [") from None
+    parts = _split(url)
     if parts.scheme == "sqlite":
         path = url.removeprefix("sqlite:///")
         if path in {url, "", ":memory:"}:
@@ -55,7 +53,11 @@ def read_url(value: str, folder: Path) -> str:
             ' or "redis://host"'
         )
     driver = DRIVERS[parts.scheme]
-    if not parts.hostname or not unquote(parts.path).strip("/"):
+    login = LOGIN.match(url, len(parts.scheme))
+    place = _split(f"//{url[login.end() :]}") if login else parts
+    if "@" in place.netloc:  # the log would show the rest of it as the host
+        raise ValueError("has an @ in its password: write %40")
+    if not place.hostname or not _has_port(place) or not unquote(place.path).strip("/"):
         shown = f"{driver.name.partition('+')[0]}://user:password@host/opensips"
         raise ValueError(f'must name a host and a database: "{shown}"')
     if needs := missing(driver.extra, **{driver.package: driver.project}):
@@ -63,10 +65,19 @@ def read_url(value: str, folder: Path) -> str:
     return driver.name + url[len(parts.scheme) :]
 
 
+def _split(url: str) -> SplitResult:
+    try:
+        return urlsplit(url)
+    except ValueError:  # whose text may have the password
+        raise ValueError("has a sign that no URL may have there: write %5B for a [") from None
+
+
 def _key_value(parts: SplitResult, product: Product, folder: Path) -> str:
     """The URL of a key-value store, with whole paths to the files of its certificates."""
     if parts.fragment or "@" in parts.path:
         raise ValueError("has a # or / in its password: write %23 or %2F")
+    if "@" in parts.query and not _is_server(parts):
+        raise ValueError("has a ? in its password: write %3F")
     if not _is_server(parts) or not (parts.path.strip("/") or "0").isdecimal():
         raise ValueError('must name one host, and a database by number: "redis://host:6379/0"')
     options = dict(parse_qsl(parts.query, keep_blank_values=True))
@@ -83,8 +94,13 @@ def _key_value(parts: SplitResult, product: Product, folder: Path) -> str:
 
 def _is_server(parts: SplitResult) -> bool:
     """Whether a URL names one host, and a port that there can be."""
+    return bool(HOST.fullmatch(parts.hostname or "")) and _has_port(parts)
+
+
+def _has_port(parts: SplitResult) -> bool:
+    """Whether its port is one that there can be, or the usual one."""
     try:
-        return bool(HOST.fullmatch(parts.hostname or "")) and parts.port != 0
+        return parts.port != 0
     except ValueError:
         return False
 

@@ -1,6 +1,8 @@
 import sys
+from urllib.parse import unquote
 
 import pytest
+from sqlalchemy import make_url
 
 from proxy.errors import ConfigError
 from workers.settings import extras
@@ -77,3 +79,23 @@ def test_registrations_alone_are_in_a_key_value_store(tmp_path):
     assert read_url("rediss://h?ssl_ca_certs=ca.pem", tmp_path) == (
         f"rediss://h?ssl_ca_certs={str(tmp_path).replace('/', '%2F')}%2Fca.pem"
     )
+
+
+@pytest.mark.parametrize("password", ["a#b", "a?b", "a/b", "a%40b"])
+def test_the_password_of_an_sql_server_may_have_the_signs_of_a_url(tmp_path, password):
+    url = make_url(read_url(f"mysql://u@x:{password}@h:7/db?a=b@c", tmp_path))
+    assert (url.username, url.password, url.host) == ("u@x", unquote(password), "h")
+
+
+@pytest.mark.parametrize(
+    ("url", "said"),
+    [
+        ("mysql://u:s3@cret@h/db", "has an @ in its password: write %40"),
+        ("mysql://u:s3/cret@h", "must name a host and a database"),
+        ("mysql://u:s3cret/db", "must name a host and a database"),
+        ("redis://:s3?cret@h/0", "in its password: write %3F"),
+    ],
+)
+def test_what_is_wrong_around_a_password_is_said(tmp_path, url, said):
+    with pytest.raises(ValueError, match=said):
+        read_url(url, tmp_path)
