@@ -170,9 +170,9 @@ def _of_clusters(config: Config) -> Iterator[Mistake]:
     if len(cluster.tag_names) > bounds.CLUSTER_TAGS:
         yield ("cluster", "tags"), f"[cluster] has more than {bounds.CLUSTER_TAGS} sharing tags"
     urls: dict[int, Endpoint] = {}
-    for member in cluster.clusters:
+    for at, member in enumerate(cluster.clusters, -1):
         name = f"[cluster] {member.id}:" if cluster.further else "[cluster]"
-        path = ("cluster",) if member is cluster else ("cluster", "further")
+        path = ("cluster",) if member is cluster else ("cluster", "further", str(at))
         if not member.peers and not cluster.from_database:
             yield path, f"{name} needs peers, or from_database = true"
         for node, url in member.peers.items():

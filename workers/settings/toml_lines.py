@@ -13,8 +13,12 @@ Lines = dict[tuple[str, ...], int]
 
 
 def find_lines(text: str) -> Lines:
-    """The line of every table and key of `text`, by path; lines count from 1."""
+    """The line of every table and key of `text`, by path; lines count from 1.
+
+    The tables of an array have their number in the path, from 0.
+    """
     found: Lines = {}
+    last: dict[tuple[str, ...], int] = {}  # of each array of tables, its latest
     table: tuple[str, ...] = ()
     depth, quotes = 0, ""
     for number, line in enumerate(text.splitlines(), 1):
@@ -23,8 +27,17 @@ def find_lines(text: str) -> Lines:
             continue
         if depth == 0:
             if header := _TABLE.match(line):
-                table = _parts(header[1])
+                *outer, name = _parts(header[1])
+                table = ()
+                for part in outer:
+                    table += (part,)
+                    table += (str(last[table]),) if table in last else ()
+                table += (name,)
                 found.setdefault(table, number)
+                if line.lstrip().startswith("[["):
+                    last[table] = last.get(table, -1) + 1
+                    table += (str(last[table]),)
+                    found[table] = number
                 continue
             if key := _KEY.match(line):
                 found.setdefault(table + _parts(key[1]), number)

@@ -219,3 +219,11 @@ def test_who_has_a_tag_is_told_that_calls_have_none(tmp_path):
     assert told.startswith('[dialog] has no sharing_tag, such as "vip": ')
     for text in (PAIR + dialog, PAIR + tags, PAIR + tags + dialog + 'sharing_tag = "vip"\n'):
         assert not [*remarks(loaded(tmp_path, text))]
+
+
+@pytest.mark.parametrize("wrong", ["seed = 3", 'contents = ["dialogs"]'])
+def test_a_mistake_in_the_last_of_several_clusters_has_its_own_line(tmp_path, wrong):
+    further = f'[[cluster.further]]\nid = 2\ncontents = ["limits"]\n{PEER}'
+    text = f'{PAIR}contents = ["location"]\n{further}[[cluster.further]]\nid = 3\n{PEER}{wrong}\n'
+    with pytest.raises(ConfigError, match=rf"toml:{len(text.splitlines())}: \[cluster"):
+        loaded(tmp_path, text)
