@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import marshal
 import sys
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import ModuleType
@@ -73,8 +74,11 @@ class Script:
         if not inspect.isfunction(test):
             return
         try:
-            test()
-        except Exception as error:
+            if inspect.iscoroutine(begun := test()):
+                with closing(begun), suppress(StopIteration):
+                    begun.send(None)
+                    raise RuntimeError("it waits, and nothing here could wake it")
+        except (Exception, SystemExit) as error:
             name = self.namespace["__file__"]
             raise ConfigError([f"{name}: self_test of the routing script: {error!r}."]) from error
 

@@ -546,10 +546,17 @@ def test_a_reload_refuses_what_is_new_and_keeps_what_serves(tmp_path):
     script.write_text("async def on_request(request):\n    nothing\n")
     with pytest.raises(ConfigError, match=r"policy.py:2: nothing is not defined"):
         read_revision(config, serving)
-    test = "def self_test():\n    assert 100 in ()\n"
-    script.write_text(f"async def on_request(request):\n    pass\n{test}")
-    with pytest.raises(ConfigError, match="self_test of the routing script: AssertionError"):
-        read_revision(config, serving)
+    for test, said in (
+        ("def self_test():\n    assert 100 in ()\n", "AssertionError"),
+        ("async def self_test():\n    assert 100 in ()\n", "AssertionError"),
+        ("import asyncio\nasync def self_test():\n    await asyncio.sleep(0)\n", ".*it waits"),
+        ("def self_test():\n    raise SystemExit(0)\n", "SystemExit"),
+    ):
+        script.write_text(f"async def on_request(request):\n    pass\n{test}")
+        with pytest.raises(ConfigError, match=f"self_test of the routing script: {said}"):
+            read_revision(config, serving)
+    script.write_text("async def on_request(request):\n    pass\nasync def self_test(): pass\n")
+    assert read_revision(config, serving).config == config
 
 
 def test_a_reload_refuses_settings_that_the_script_needs(tmp_path):
