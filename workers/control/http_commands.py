@@ -108,7 +108,10 @@ class HttpCommands(HttpEndpoint):
     async def answer(self, path: bytes, body: bytes, method: bytes = b"POST") -> HttpReply:
         """What the command says, nothing to a notification; or the page."""
         if path == PAGE:
-            said = parse_qsl(body.decode("utf-8", "replace"), True, max_num_fields=FIELDS)
+            try:
+                said = parse_qsl(body.decode("utf-8", "replace"), True, max_num_fields=FIELDS)
+            except ValueError:
+                raise HttpRefusal(HTTPStatus.BAD_REQUEST, "These are too many fields.") from None
             try:
                 return await self._page(dict(said), method not in GET)
             except (OSError, TimeoutError) as error:

@@ -189,6 +189,7 @@ def test_a_button_leads_back_and_a_page_that_fails_says_so(child, monkeypatch):
     pressed = asyncio.run(endpoint.answer(b"/", b"q=%C3%A4+b"))
     assert (pressed.status, pressed.headers) == (303, (("Location", "/?q=%C3%A4+b"),))
     assert asked(child, "POST /mi", {}, b" \n")[0] == 400
+    assert asked(child, "GET /?" + "a&" * 20, {})[0] == 400, "no form has so many fields"
     monkeypatch.setattr("workers.control.page.Page.render", lambda *_: 1 / 0)
     assert asked(child, "GET /", {}) == (500, b"There is no page now: its process has died.\n")
     monkeypatch.setattr("workers.control.page.Page.render", lambda *_: signal.pause())
