@@ -64,14 +64,16 @@ class Forks:
 async def _end_of(pid: int) -> int:
     """How a process has ended; it is made to if nobody waits any more."""
     loop, ended = asyncio.get_running_loop(), asyncio.Event()
-    watch = os.pidfd_open(pid)
-    loop.add_reader(watch, ended.set)
+    watch = -1
     try:
+        watch = os.pidfd_open(pid)
+        loop.add_reader(watch, ended.set)
         async with asyncio.timeout(LONGEST_S):
             await ended.wait()
     finally:
-        loop.remove_reader(watch)
-        os.close(watch)
+        if watch >= 0:
+            loop.remove_reader(watch)
+            os.close(watch)
         os.kill(pid, signal.SIGKILL)  # one that has ended is still there for us
         _, status = os.waitpid(pid, 0)
     return status

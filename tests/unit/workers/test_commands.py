@@ -368,6 +368,14 @@ def test_a_fork_that_dies_says_nothing_wrong(child):
     )
 
 
+def test_a_fork_that_cannot_be_watched_is_ended(child, monkeypatch):
+    endpoint, pids = ControlEndpoint(child), []
+    monkeypatch.setattr(os, "pidfd_open", lambda pid: pids.append(pid) or os.dup(-1))
+    assert orjson.loads(answered(endpoint, asking("ul_dump", 1)))["error"]["code"] == -32_603
+    with pytest.raises(ChildProcessError):
+        os.waitpid(pids[0], os.WNOHANG)
+
+
 def test_a_fork_gives_way_to_others_and_leaves_nothing_behind(child, lines, monkeypatch):
     endpoint, descriptors = ControlEndpoint(child), os.listdir("/proc/self/fd")
     endpoint.commands._commands |= {
