@@ -112,7 +112,7 @@ class FakeDatabase:
 
 CALLS: Final = 1_000  # that are tracked: enough for a test, whatever a server has room for
 TABLE_ENTRIES: Final = 1_000
-_FIELD: Final = re.compile(rb'(\w+)="?([^",]*)')
+_FIELD: Final = re.compile(rb'(\w+)=("[^"]*"|[^,]*)')
 
 
 class FakeRows(NamedTuple):
@@ -176,7 +176,10 @@ def credentials(
     """The header line by which a phone answers a 401 or 407 (RFC 7616), by MD5 if it may."""
     name = "Authorization" if challenge.status == 401 else "Proxy-Authorization"
     header = b"WWW-Authenticate" if challenge.status == 401 else b"Proxy-Authenticate"
-    offers = [dict(_FIELD.findall(value)) for value in challenge.named(header)]
+    offers = [
+        {field: said.strip(b'"') for field, said in _FIELD.findall(value)}
+        for value in challenge.named(header)
+    ]
     offer = next((each for each in offers if each.get(b"algorithm", b"MD5") == b"MD5"), offers[0])
     realm, nonce = offer[b"realm"].decode(), offer[b"nonce"].decode()
     algorithm = offer.get(b"algorithm", b"MD5").decode()
@@ -466,14 +469,18 @@ class PolicyKit:
     ) -> bytes:
         self._serial += 1
         number = self._serial
+        usual = {
+            "Max-Forwards": "70",
+            "From": f"<{caller}>;tag=kit{number}",
+            "To": f"<{to}>",
+            "Call-ID": f"kit-{number}",
+            "CSeq": f"{number} {method}",
+        }
+        given = {line.partition(":")[0].lower() for line in lines}
         head = [
             f"{method} {uri} SIP/2.0",
             via_of(address(source), number),
-            "Max-Forwards: 70",
-            f"From: <{caller}>;tag=kit{number}",
-            f"To: <{to}>",
-            f"Call-ID: kit-{number}",
-            f"CSeq: {number} {method}",
+            *(f"{name}: {value}" for name, value in usual.items() if name.lower() not in given),
             *lines,
             "Content-Length: 0",
             "",

@@ -38,6 +38,7 @@ async def on_request(request):
         request.anchor_media()
         request.relay(request.lookup())
 """
+TO_ROUTES = "async def on_request(request):\n    await request.relay_to(request.routes())\n"
 CALL = """
     INVITE sip:bob@office.example SIP/2.0
     Via: SIP/2.0/UDP 192.0.2.1:5060;branch=z9hG4bK1
@@ -160,11 +161,10 @@ def test_the_media_of_a_call_passes_an_engine(kit, at, named):
 
 
 def test_gateways_have_as_many_calls_and_routes_the_order_that_the_test_says(kit):
-    policy = "async def on_request(request):\n    await request.relay_to(request.routes())\n"
     members = {
         name: {"uri": f"sip:192.0.2.{at}", "calls": 2} for at, name in ((50, "a"), (51, "b"))
     }
-    office = kit("", policy, gateways={"out": {"members": members}}, routes={"": ["b", "a"]})
+    office = kit("", TO_ROUTES, gateways={"out": {"members": members}}, routes={"": ["b", "a"]})
 
     found = []
     for calls in (0, 2, 0):
@@ -226,3 +226,33 @@ def test_a_test_says_where_phones_are_and_hears_of_its_mistakes(kit):
         office.gateway("south", up=False)
     with pytest.raises(SipherdError, match="routes name south, which is none"):
         kit(routes={"49": ["south"]})
+
+
+def saying(words: str, before: str = "pass") -> str:
+    """A policy that answers with what an expression gives."""
+    return f"async def on_request(request):\n    {before}\n    request.reply(299, str({words}))\n"
+
+
+def said(kit: PolicyKit, user: str = "bob", **more) -> str:
+    return kit.request("MESSAGE", f"sip:{user}@office.example", **more)[-1].line[4:]
+
+
+def test_a_realm_may_have_a_comma(kit):
+    policy = saying("'in'", "if not await request.authorize(): return")
+    office = kit('[auth]\nenabled = true\nrealm = "A, Inc."\n', policy, users={"alice": "x"})
+    assert said(office, caller="sip:alice@office.example", password="x") == "in"
+
+
+def test_domains_that_the_test_names_stand_before_those_of_the_file(kit):
+    office = kit(domains=["Other.Example"])
+    office.register("sip:bob@other.example", "sip:bob@192.0.2.2")
+    assert office.request("MESSAGE", "sip:bob@other.example")[-1].to.host == b"192.0.2.2"
+
+
+def test_a_header_that_a_request_has_once_is_the_one_that_the_test_gives(kit):
+    office = kit()
+    office.register("sip:bob@office.example", "sip:bob@192.0.2.2")
+    assert said(office, headers={"max-forwards": "0"}) == "Too Many Hops"
+    given = {"From": '"A" <sip:a@office.example>;tag=1', "Call-ID": "mine", "CSeq": "9 MESSAGE"}
+    (sent,) = office.request("MESSAGE", "sip:bob@office.example", headers=given)
+    assert {name: sent.header(name) for name in given} == given
