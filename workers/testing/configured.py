@@ -129,9 +129,14 @@ class FakeFigures(dict[str, int]):
         super().__init__(dict.fromkeys(names or (), 0))
         self._takes_all = names is None
 
+    def __missing__(self, name: str) -> int:
+        if not self._takes_all:
+            raise KeyError(name)
+        return 0
+
     def count(self, name: str, by: int) -> None:
         """Add to one."""
-        self[name] = (self.get(name, 0) if self._takes_all else self[name]) + by
+        self[name] += by
 
 
 class FakeBans(dict[str, float]):

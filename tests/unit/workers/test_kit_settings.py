@@ -256,3 +256,12 @@ def test_a_header_that_a_request_has_once_is_the_one_that_the_test_gives(kit):
     given = {"From": '"A" <sip:a@office.example>;tag=1', "Call-ID": "mine", "CSeq": "9 MESSAGE"}
     (sent,) = office.request("MESSAGE", "sip:bob@office.example", headers=given)
     assert {name: sent.header(name) for name in given} == given
+
+
+def test_a_policy_counts_from_zero_what_is_declared_or_anything_without_settings(kit, tmp_path):
+    policy = saying("'counted'", "request.count('abroad', 2)")
+    declared = kit('[metrics]\ncounters = ["abroad"]\n', policy)
+    for office in (declared, PolicyKit(tmp_path / "routing.py", domains=["office.example"])):
+        for count in (0, 2, 4):
+            assert (office.count("policy:abroad"), said(office)) == (count, "counted")
+    assert said(kit("", policy)) != "counted"
