@@ -13,6 +13,7 @@ from proxy.errors import SipherdError
 from proxy.gateways import health
 from proxy.gateways.route_book import RouteBook
 from proxy.gateways.routes import ALWAYS, Router, Rule
+from proxy.limits.bounds import GATEWAYS
 from proxy.routing.gateway_addresses import GatewayAddresses
 from proxy.shm.gateway_table import DISABLED, GatewayTable
 from workers.gateways import GatewaySource, gateways_from, rules_from, switch, take_names
@@ -22,7 +23,8 @@ if TYPE_CHECKING:
     from proxy.routing.gateways import Gateways
     from workers.testing.fake_worker import FakeWorker
 
-ROWS: Final = 256
+ELSEWHERE: Final = 2  # the node that has the calls which a test gives to a gateway
+FOR_EVER: Final = 2**31 - 1
 
 
 class FakeGateways:
@@ -35,8 +37,7 @@ class FakeGateways:
         routes: Mapping[str, Sequence[str]],
     ) -> None:
         self._world = world
-        self._table = GatewayTable.create(None, ROWS)
-        self._calls: dict[str, int] = {}
+        self._table = GatewayTable.create(None, GATEWAYS)
         checked = {name: GatewaySetSettings.model_validate(each) for name, each in sets.items()}
         source = GatewaySource(Path(), self._table)
         source.look(checked)
@@ -66,13 +67,7 @@ class FakeGateways:
         if tracker is None:
             raise SipherdError("calls are counted with profiles=[...] only")
         members, wall = tracker.store.profiles.table, self._world.worker.wall
-        key = GATEWAY + b"\0" + name.encode()
-        before = self._calls.get(name, 0)
-        for number in range(before, calls):
-            members.join(key, number.to_bytes(16, "big"), 1, 0, wall)
-        for number in range(calls, before):
-            members.leave(key, number.to_bytes(16, "big"), wall)
-        self._calls[name] = calls
+        members.accept(GATEWAY + b"\0" + name.encode(), ELSEWHERE, 1, calls, FOR_EVER, wall)
 
 
 def router_of(gateways: Gateways, routes: Mapping[str, Sequence[str]]) -> Router:

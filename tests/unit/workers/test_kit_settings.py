@@ -265,3 +265,11 @@ def test_a_policy_counts_from_zero_what_is_declared_or_anything_without_settings
         for count in (0, 2, 4):
             assert (office.count("policy:abroad"), said(office)) == (count, "counted")
     assert said(kit("", policy)) != "counted"
+
+
+def test_gateways_are_as_many_and_as_large_as_those_of_a_server(kit):
+    members = {f"g{at}": {"uri": f"sip:192.0.2.50:{at}", "calls": 5_000} for at in range(1, 301)}
+    office = kit("", TO_ROUTES, gateways={"out": {"members": members}}, routes={"": ["g300", "g1"]})
+    for calls, port in ((4_999, 300), (5_000, 1)):
+        office.gateway("g300", calls=calls)
+        assert office.request("INVITE", "sip:1@office.example")[-1].to.port == port
