@@ -573,7 +573,7 @@ class Script:
         if opened.text == "(":
             parts = _split(values)
         else:
-            parts = [text[values[0].start : last.start + len(last.text)]] if values else [""]
+            parts = [text[values[0].start : last.end]] if values else [""]
         self.settings.append(Setting(token.text, parts, token.row, last.last))
 
     def _rest_of_line(self, token: Token) -> None:

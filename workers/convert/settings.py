@@ -23,7 +23,12 @@ SECTIONS: Final = words(
     " resolver tls trace metrics"
 )
 LOCAL: Final = "127.0.0.1"
-HERE: Final = re.compile(r"\s(?:as|advertise|name|use_workers|virtual|frag|reuse_port)\s")
+TRANSPORTS: Final = words("udp tcp tls ws wss")
+_KIND: Final = f"(?:{'|'.join(TRANSPORTS)}):"
+_OUTSIDE: Final = re.compile(
+    rf"\s(?:as|advertise)\s+[\"']?(?:{_KIND})?(\[[^\]]+\]|[\w.-]+)(?::(\w+))?", re.IGNORECASE
+)
+_NEXT_LISTENER: Final = re.compile(rf"(?i)(?<!\sas)(?<!\sadvertise)(?<!\s)\s+[\"']?(?={_KIND})")
 
 
 class Kept(NamedTuple):
@@ -191,25 +196,31 @@ def _number(value: str) -> int | None:
     return int(found[1]) if found else None
 
 
+def _listeners(made: Settings, word: Word, name: str, value: str) -> None:
+    for each in _NEXT_LISTENER.split(value):
+        _listener(made, word, name, each)
+
+
 def _listener(made: Settings, word: Word, name: str, value: str) -> None:
     """`udp:10.0.0.5:5060 as 203.0.113.5`."""
-    plain = HERE.split(value + " ")[0].strip().strip("\"'")
-    found = re.match(r"(?:(\w+):+)?(\[[^\]]+\]|[^:\s]*)(?::(\w+))?", plain)
+    found = re.match(r"(?:(\w+):+)?(\[[^\]]+\]|[^:\s\"']*)(?::(\w+))?", value)
     assert found is not None
     kind, host, port = (found[1] or "udp").lower(), found[2], found[3] or ""
     if kind in ("hep_udp", "hep_tcp", "bin", "sctp", "smpp", "msrp"):
         is_missed = kind in ("sctp", "msrp")
         made.mark(DECIDE if is_missed else IDLE, f"{kind} is not spoken here", CALLS)
         return
-    if kind not in ("udp", "tcp", "tls", "ws", "wss"):
+    if kind not in TRANSPORTS:
         kind, host, port = "udp", found[1] or host, host if found[1] and host.isdigit() else port
-    outside = re.search(r"\s(?:as|advertise)\s+[\"']?([\w.\[\]-]+)(?::(\w+))?", value)
+    outside = _OUTSIDE.search(value)
     if not _is_address(host):
         made.mark(DECIDE, f"which address is {host or '*'}? sipherd wants it by number", CALLS)
         host = LOCAL
     port = port if port.isdigit() and 0 < int(port) < 65_536 else made.port(kind)
     address = f"{host}:{port}"
-    if outside and _is_address(outside[1]):
+    if outside and _is_address(outside[1]) and (":" in host) != (":" in outside[1]):
+        made.mark(DECIDE, f"{outside[1]} and {host} are addresses of different families", CALLS)
+    elif outside and _is_address(outside[1]):
         address += f"={outside[1]}:{outside[2] if (outside[2] or '').isdigit() else port}"
     elif outside:
         _domain(made, word, name, outside[1])
@@ -253,7 +264,7 @@ def _advertised(made: Settings, word: Word, name: str, value: str) -> None:
     if name == "advertised_port":
         made.ports["outside"] = value
     elif _is_address(value):
-        made.hosts.append(value)
+        made.hosts.append(f"[{value.strip('[]')}]" if ":" in value else value)
     else:
         made.mark(DECIDE, f"which address has {value}? sipherd wants it by number", CALLS)
 
@@ -476,7 +487,7 @@ def _tables(made: Settings, word: Word, name: str, value: str) -> None:
 
 _Maker = Callable[[Settings, Word, str, str], None]
 _MAKERS: Final[dict[str, _Maker]] = {
-    "listener": _listener,
+    "listener": _listeners,
     "domain": _domain,
     "port": _port,
     "workers": _workers,

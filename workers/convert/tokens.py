@@ -23,6 +23,7 @@ class Token(NamedTuple):
     row: int
     last: int
     start: int
+    end: int  # what a name stands for begins and ends where the name does
 
 
 class Comment(NamedTuple):
@@ -80,7 +81,8 @@ class Source:
         self.defined = defined
         self.comments: list[Comment] = []
         self.tokens = list(self._tokens())
-        self.tokens.append(Token(END, "", len(lines) - 1, len(lines) - 1, len(self.text)))
+        row, size = len(lines) - 1, len(self.text)
+        self.tokens.append(Token(END, "", row, row, size, size))
 
     def _tokens(self) -> Iterator[Token]:
         row = 0
@@ -91,7 +93,7 @@ class Source:
                 self.comments.append(Comment(value, row, last, begins))
             elif kind != "blank":
                 begins = False
-                token = Token(kind, value, row, last, at)
+                token = Token(kind, value, row, last, at, at + len(value))
                 is_name = kind == WORD and value in self.defined
                 yield from self._expanded(token, 0) if is_name else [token]
             if last > row:

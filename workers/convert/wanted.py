@@ -57,19 +57,14 @@ def _order(made: Settings) -> None:
 
 
 def _advertise(made: Settings) -> None:
-    """`advertised_address` holds for every listener that does not say it."""
+    """`advertised_address` holds for every listener of its family that does not say it."""
     for host in made.hosts:
-        if not re.fullmatch(r"[\d.]+", host):
-            continue
         for kind in ("udp", "tcp"):
-            listed = made.value("listen", kind)
-            if isinstance(listed, list):
-                listed[:] = [
-                    each
-                    if "=" in each
-                    else f"{each}={host}:{made.ports.get('outside', each.rpartition(':')[2])}"
-                    for each in listed
-                ]
+            listed = made.listed("listen", kind)
+            for at, each in enumerate(listed):
+                if "=" not in each and ("[" in each) == ("[" in host):
+                    port = made.ports.get("outside", each.rpartition(":")[2])
+                    listed[at] = f"{each}={host}:{port}"
 
 
 def _without_certificate(made: Settings) -> None:

@@ -1,0 +1,59 @@
+"""Scripts with the files beside them, and the settings and reports that come of it: files.txt.
+
+`-- NAME` begins another file, HERE is the folder of the script, and a script without a main route
+gets one that relays. Every result has to pass `sipherd check`.
+`.venv/bin/pytest tests/unit/convert/test_files.py --rewrite` writes it anew. Read the difference:
+you decide whether it is right.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from textwrap import wrap
+
+import pytest
+
+from tests.recorded import recorded, sections
+from tests.unit.convert.test_conversion import REFUSAL, made_of, mistakes
+from tests.unit.convert.test_pieces import USUAL, WIDTH, folded, section_of, statements
+from workers.convert.conversion import NO_ADDRESS, REFUSES, ROUTE_REFUSED
+from workers.convert.policy import HELPERS
+
+FILES = Path(__file__).parent / "files.txt"
+MAIN = re.compile(r"\b(?:request_)?route *\{")
+PLAIN = re.compile(
+    r'async def on_request.*\n    """The main route."""\n(?:    request.relay\(\)$)?', re.MULTILINE
+)
+
+
+def shown(folder: Path, title: str, files: str) -> str:
+    """Report, settings and policy; in short, unless the title says "report" or "laid out"."""
+    script, *more = re.split(r"\n-- (\S+)", files.replace("HERE", str(folder)))
+    for name, text in zip(more[::2], more[1::2], strict=True):
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_text(text[1:] + "\n")
+    made = made_of(folder, script + "\nroute { t_relay(); }" * (not MAIN.search(files)), "x.cfg")
+    report, settings = made.files["convert.txt"], made.files["sipherd.toml"] + "\n"
+    assert "\n[tls]" in settings or mistakes(folder) == []  # these certificates are empty files
+    if "report" not in title:
+        report = re.split("Carried over:|Nothing to do:", report)[0]
+        report = re.sub("For you to decide.*", "", report)
+    policy = re.sub(r"(?m)^(?:from|import) .*", "", made.files["routing.py"].split('"""', 2)[2])
+    for usual in (*USUAL, REFUSAL, NO_ADDRESS, REFUSES, ROUTE_REFUSED, *HELPERS.values()):
+        report, settings, policy = (each.replace(usual, "") for each in (report, settings, policy))
+    tables = [
+        section_of(each, WIDTH) if " = " in each else each for each in settings.split("\n\n")[1:]
+    ]
+    policy = PLAIN.sub("", policy)
+    lines = [policy] if "laid out" in title else folded(statements(policy))
+    rows = "\n".join([report, *tables, *lines]).replace(str(folder), "HERE")
+    cut = (wrap(row, WIDTH, subsequent_indent="    ") for row in rows.split("\n"))
+    return "\n".join(part for parts in cut for part in parts)
+
+
+@pytest.mark.parametrize(("title", "text"), [pytest.param(*s, id=s[0]) for s in sections(FILES)])
+def test_files_become_what_was_read(tmp_path, title, text, request):
+    files = text.partition("\n----\n")[0]
+    now = f"{files}\n----\n{shown(tmp_path, title, files)}"
+    assert now == recorded(request, FILES, title, text, now)
