@@ -350,7 +350,7 @@ class Policy:
         found = [
             f"{name} = {value}"
             for name, value in self.translator.constants.items()
-            if value and re.search(rf"\b{re.escape(name)}\b", body)
+            if value and name.isidentifier() and re.search(rf"\b{name}\b", body)
         ]
         return "\n" + "\n".join(found) + "\n" if found else ""
 

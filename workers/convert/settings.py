@@ -10,12 +10,14 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
+from workers.convert.code import literal
 from workers.convert.grammar import Setting
 from workers.convert.reading import Line, read
 from workers.convert.report import CARRIED, DECIDE, IDLE, Account
 from workers.convert.scope import DIALOG_FLAG
 from workers.convert.words import CALLS, COMFORT, RECORDS, SAFETY, SET, Word, words
 from workers.settings.gateways import checked_uri
+from workers.settings.phones import LONGEST_EXPIRES
 
 Value = str | int | float | bool | list[str]
 SECTIONS: Final = words(
@@ -107,7 +109,7 @@ class Settings:
         value = re.split(r"\s+desc(?:r|ription)?\s", setting.values[0])[0]
         found = re.match(r"[\"']?([^\"']*)[\"']?", self.resolved(value))
         name = setting.name.replace(".", "_").upper()
-        self.constants[name] = "b" + json.dumps(found[1] if found else "")
+        self.constants[name] = literal(found[1] if found else "").text
         self.mark(CARRIED, f"routing.py, {name}")
 
     def mark(self, verdict: str, text: str, cost: str = CALLS) -> None:
@@ -317,8 +319,19 @@ def _storage_mode(made: Settings, word: Word, name: str, value: str) -> None:
 
 def _seconds(made: Settings, word: Word, name: str, value: str) -> None:
     number = _number(value)
-    if number is not None and (number or "ping" in word.ours):
-        made.put(word, number, name.replace(".", " "))
+    if number is not None and (number or word.ours == "[nat] ping"):
+        least, most = _RANGES.get(word.ours, (1, 86_400))
+        made.put(word, min(max(number, least), most), name.replace(".", " "))
+
+
+_RANGES: Final = {  # of settings that take other numbers than from a second to a day
+    "[storage] interval_seconds": (1, 3_600),
+    "[auth] nonce_lifetime": (5, 86_400),
+    "[dialog] default_timeout": (1, 31_536_000),
+    "[dialog] hash_size": (1, 1 << 24),
+    "[nat] ping": (0, 3_600),
+    **{f"[registrar] {each}_expires": (1, LONGEST_EXPIRES) for each in ("min", "default", "max")},
+}
 
 
 def _truth(made: Settings, word: Word, name: str, value: str) -> None:
@@ -337,7 +350,7 @@ def _contacts(made: Settings, word: Word, name: str, value: str) -> None:
 def _answer_seconds(made: Settings, word: Word, name: str, value: str) -> None:
     number = _number(value)
     if number:
-        seconds = number // 1000 if number >= 1000 else number
+        seconds = number // 1000 if number >= 1000 and name.endswith("timer") else number
         made.put(word, max(min(seconds, 3600), 1), name.replace(".", " "))
 
 
