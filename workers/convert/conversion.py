@@ -48,7 +48,7 @@ def convert(script: Path, defined: dict[str, str]) -> Made:
                 account.mark(row, row, DECIDE, f"{block.kind}[{block.name}]: {text}", RECORDS)
     for table, seconds in settings.tables.items():
         settings.constants[f"seconds of {table}"] = str(seconds) if seconds else ""
-    if settings.members:
+    if settings.listed_gateways:
         settings.constants[FROM_LIST] = ""
     translator, more = translated(parsed.blocks, read.lines, read.defined, settings.constants)
     account.marks += more.marks

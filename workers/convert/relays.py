@@ -33,6 +33,7 @@ from workers.convert.layout import Fork
 from workers.convert.matching import status_in
 from workers.convert.scope import (
     BY_PRIORITY,
+    BY_WEIGHT,
     CALLED_BY_PATH,
     CHANGES_URI,
     FAILURE,
@@ -323,6 +324,8 @@ def _stay_together(scope: Scope, call: Call, how: str) -> None:
     """`ds_select_dst(1, 0)`: requests that share something go to the same gateway."""
     if how == "8":
         scope.constants[BY_PRIORITY] = ""
+    if how in ("9", "11"):
+        scope.constants[BY_WEIGHT] = ""
     if how == "7":
         scope.remark("relay_to(key=) with what the parameter hash_pvar names", CALLS)
     key = HASHED.get(how, "")

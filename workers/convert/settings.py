@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import json
+import os
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -40,6 +41,15 @@ class Kept(NamedTuple):
     note: str
 
 
+class Listed(NamedTuple):
+    """A line of dispatcher.list."""
+
+    uri: str
+    flags: int
+    priority: int
+    attributes: str
+
+
 class Settings:
     """Collects settings from a script's lines."""
 
@@ -50,7 +60,8 @@ class Settings:
         self.folder = folder
         self.found: dict[str, dict[str, Kept]] = {}
         self.gateways: dict[str, dict[str, Value]] = {}
-        self.members: dict[str, dict[str, str]] = {}
+        self.members: dict[str, dict[str, dict[str, Value]]] = {}
+        self.listed_gateways: dict[str, list[Listed]] = {}  # by set
         self.constants: dict[str, str] = {}
         self.setting = Setting("", [], 0, 0)
         self.hosts: list[str] = []
@@ -139,6 +150,11 @@ class Settings:
         if isinstance(kept.value, list) and value not in kept.value:
             kept.value.append(value)
 
+    def file(self, name: str) -> Path | None:
+        """A file where the script says, seen from its folder, or else beside it."""
+        places = self.folder / name, self.folder / Path(name).name
+        return next((each.absolute() for each in places if os.path.isfile(each)), None)
+
     def port(self, kind: str) -> str:
         """The port of a listener that names none."""
         usual = "5061" if kind == "tls" else self.ports.get("", "5060")
@@ -167,7 +183,9 @@ class Settings:
             out += [f"{key} = {_toml(value)}" for key, value in values.items()]
             if self.members.get(name):
                 out += ["", f"[gateways.{name}.members]"]
-                out += [f"{key} = {value}" for key, value in self.members[name].items()]
+                for member, said in self.members[name].items():
+                    row = ", ".join(f"{key} = {_toml(value)}" for key, value in said.items())
+                    out.append(f"{member} = {{ {row} }}")
         return "\n".join(out) + "\n"
 
 
@@ -390,30 +408,24 @@ def _rtpproxy(made: Settings, word: Word, name: str, value: str) -> None:
 
 def _gateway_list(made: Settings, word: Word, name: str, value: str) -> None:
     """dispatcher.list: `1 sip:10.0.0.1:5060 flags priority attrs`."""
-    path = Path(value) if Path(value).is_file() else made.folder / Path(value).name
-    if not path.is_file():
-        made.mark(
-            DECIDE, f"{path.name} is not there: convert again with it beside the script", CALLS
-        )
+    path = made.file(value)
+    if path is None:
+        why = "is not there: convert again with it beside the script"
+        made.mark(DECIDE, f"{Path(value).name} {why}", CALLS)
         return
     for row in read(path).split("\n"):
         words = row.split("#")[0].split()
-        if len(words) < 2:
+        if len(words) < 2 or not words[0].isdecimal():
             continue
         try:
             checked_uri(words[1])
         except ValueError:
             made.mark(DECIDE, f"{path.name}: {words[1]} is no address", CALLS)
             continue
-        group = f"dispatcher-{words[0]}"
-        members = made.members.setdefault(group, {})
-        made.gateways.setdefault(group, {})
-        more = (
-            f", priority = {max(100 - int(words[3]), 0)}"
-            if words[3:] and words[3].isdigit()
-            else ""
-        )
-        members[f"gateway-{words[0]}-{len(members) + 1}"] = f"{{ uri = {_toml(words[1])}{more} }}"
+        flags, priority, attributes, *_ = [*words[2:], "", "", ""]
+        numbers = [int(each) if re.fullmatch(r"-?\d+", each) else 0 for each in (flags, priority)]
+        listed = Listed(words[1], numbers[0], numbers[1], attributes)
+        made.listed_gateways.setdefault(words[0], []).append(listed)
 
 
 def _registrant(made: Settings, word: Word, name: str, value: str) -> None:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import re
 from collections.abc import Container
 
-from workers.convert.scope import BY_PRIORITY, REWRITES_URI
-from workers.convert.settings import LOCAL, Settings
+from workers.convert.scope import BY_PRIORITY, BY_WEIGHT, REWRITES_URI
+from workers.convert.settings import LOCAL, Settings, Value
+
+INACTIVE, DISABLED, PROBED = 1, 4, 8  # flags of dispatcher.list
 
 
 def complete(made: Settings, policy: str, notes: Container[str] = ()) -> None:
@@ -21,7 +23,7 @@ def complete(made: Settings, policy: str, notes: Container[str] = ()) -> None:
     _order(made)
     made.put("[registrar] short_expires", "raise", "as the old server does")
     _gateways(made, policy, REWRITES_URI in notes)
-    _listed(made, REWRITES_URI in notes, BY_PRIORITY in notes)
+    _listed(made, notes)
     _beside_redis(made)
     named = dict.fromkeys(re.findall(r'\.table\("(\w+)"\)', policy))
     made.tables = {name: made.tables.get(name, 0) for name in named}
@@ -105,15 +107,24 @@ def _gateways(made: Settings, policy: str, rewrites_uri: bool) -> None:
         )
 
 
-def _listed(made: Settings, rewrites_uri: bool, by_priority: bool) -> None:
-    """The sets of dispatcher.list; its priorities count for one way to choose alone."""
-    probe = int(made.constants.get("probe dispatcher", 0))
-    for name, members in made.members.items():
-        made.gateways[name] = {} if rewrites_uri else {"keep_uri": True}
-        made.gateways[name] |= {"probe": probe} if probe else {}
-        if not by_priority:
-            plain = {key: re.sub(r", priority = \d+", "", each) for key, each in members.items()}
-            made.members[name] = plain
+def _listed(made: Settings, notes: Container[str]) -> None:
+    """The sets of dispatcher.list; priorities and weights count for their ways to choose alone."""
+    probe = made.constants.get("probe dispatcher")
+    for number, rows in made.listed_gateways.items():
+        name = f"dispatcher-{number}"
+        made.gateways[name] = {} if REWRITES_URI in notes else {"keep_uri": True}
+        made.gateways[name] |= {"probe": int(probe)} if probe else {}
+        ranks = sorted({row.priority for row in rows}, reverse=True)  # their highest comes first
+        for at, row in enumerate(rows, 1):
+            member: dict[str, Value] = {"uri": row.uri}
+            if row.flags & DISABLED or row.flags & (INACTIVE | PROBED) == INACTIVE:
+                member["enabled"] = False
+            if BY_PRIORITY in notes:
+                member["priority"] = ranks.index(row.priority) + 1
+            weight = re.search(r"\br?weight=(\d+)", row.attributes)
+            if BY_WEIGHT in notes and weight:
+                member["weight"] = int(weight[1])
+            made.members.setdefault(name, {})[f"gateway-{number}-{at}"] = member
 
 
 def _beside_redis(made: Settings) -> None:
