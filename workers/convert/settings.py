@@ -479,22 +479,28 @@ def _tracing(made: Settings, word: Word, name: str, value: str) -> None:
 
 def _certificate(made: Settings, word: Word, name: str, value: str) -> None:
     path = re.sub(r"^\[[^\]]*\]", "", value)
-    if Path(path).is_file():
-        made.put(word, path, name.replace(".", " "))
+    if found := made.file(path):
+        made.put(word, str(found), name.replace(".", " "))
     else:
         made.mark(DECIDE, f"{path} is not here: put it into [tls]", CALLS)
 
 
 def _tls_file(made: Settings, word: Word, name: str, value: str) -> None:
-    """Kamailio's tls.cfg."""
-    path = Path(value) if Path(value).is_file() else made.folder / Path(value).name
-    if not path.is_file():
-        made.mark(DECIDE, f"{path.name} is not there: name the certificate in [tls]", CALLS)
+    """Kamailio's tls.cfg: what it says for servers, the default before the others."""
+    path = made.file(value)
+    if path is None:
+        why = "is not there: name the certificate in [tls]"
+        made.mark(DECIDE, f"{Path(value).name} {why}", CALLS)
         return
+    servers = re.findall(r"(?ms)^\s*\[(?:server|srv|s):(.*?)(?=^\s*\[|\Z)", read(path))
+    text = "\n".join(sorted(servers, key=lambda each: not each.startswith("default")))
     for key, ours in (("certificate", "certificate"), ("private_key", "key")):
-        found = re.search(rf"^\s*{key}\s*=\s*[\"']?([^\"'\s]+)", read(path), re.MULTILINE)
+        found = re.search(rf"^\s*{key}\s*=\s*[\"']?([^\"'\s]+)", text, re.MULTILINE)
         if found:
             _certificate(made, SET[f"tls.{key}"], f"{path.name} {ours}", found[1])
+    if re.search(r"(?im)^\s*require_certificate\s*=\s*(?:yes|on|true|1)", text):
+        needs = SET["tls.require_certificate"]
+        made.mark(DECIDE, f"require_certificate of {path.name}: {needs.ours}", needs.cost)
 
 
 def _tables(made: Settings, word: Word, name: str, value: str) -> None:
