@@ -8,6 +8,7 @@ from operator import eq, ge, gt, le, lt, ne
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from workers.convert.code import split
 from workers.convert.reading import Line, lines_of, uses_m4
 
 DEEPEST: Final = 16  # includes within includes
@@ -28,6 +29,9 @@ _INCLUDE: Final = re.compile(
     r"""\s*(?:\#!|!!)?\s*(include_file|import_file)\s+["']?([^"'\s;]+)["']?\s*;?\s*(?:\#.*)?$"""
 )
 _DEFINE: Final = re.compile(r"(\w+)\s*=?\s*(.*)", re.DOTALL)
+_TEXT_OR_COMMENT: Final = re.compile(
+    r"""("(?:\\.|[^"\\])*"?|'[^']*')|/\*.*?\*/|(?P<open>/\*).*|(?:#|(?<!:)//).*"""
+)
 _WORD: Final = re.compile(r"\w+")
 _TEMPLATE: Final = re.compile(r"\{%.*?%\}|<%.*?%>")
 _PLACEHOLDER: Final = re.compile(r"\{\{\{?\s*(.*?)\s*\}?\}\}|\$\{(\w+)[^}]*\}|@@(\w+)@@")
@@ -81,6 +85,7 @@ class Preprocessor:
         self.names = set(defined)
         self.is_opensips = False
         self.replaced: set[str] = set()  # names that stand in no line any more
+        self._in_comment = False  # behind a /* that an earlier line has left open
         self._fixed = frozenset(defined)
         self.ran_m4 = uses_m4(script)
         self._read(script, 0)
@@ -98,6 +103,9 @@ class Preprocessor:
         pending = ""
         for line in lines:
             self.total.append(line)
+            if self._in_comment:
+                self._keep(line)
+                continue
             text = pending + line.text
             directive = None if self.is_opensips else _DIRECTIVE.match(text)
             if directive and text.endswith("\\"):
@@ -122,10 +130,15 @@ class Preprocessor:
                 return True
         return False
 
-    def _keep(self, line: Line) -> None:
-        text = line.text
+    def _substituted(self, text: str) -> str:
         for each in self.substitutions:
             text = each.within(text)
+        return text
+
+    def _keep(self, line: Line) -> None:
+        text = self._substituted(line.text)
+        pieces = _TEXT_OR_COMMENT.finditer(f"/* {text}" if self._in_comment else text)
+        self._in_comment = any(each["open"] for each in pieces)
         if _TEMPLATE.search(text):
             self.remarks.append(
                 Remark(line, True, "a template: render it first, both ways are kept")
@@ -186,9 +199,7 @@ class Preprocessor:
 
     def _begin(self, word: str, rest: str) -> None:
         if word == "ifexp":
-            ways = (way.split("&&") for way in rest.split("||"))
-            holds = any(all(map(self._is_so, way)) for way in ways)
-            self.conditions.append((f"#!ifexp {rest}", holds))
+            self.conditions.append((f"#!ifexp {rest}", self._is_so(_without_comments(rest))))
             return
         found = _WORD.search(rest)
         name = found[0] if found else ""
@@ -196,8 +207,13 @@ class Preprocessor:
         self.conditions.append((f"{name} is {'not ' if word == 'ifdef' else ''}defined", holds))
 
     def _is_so(self, text: str) -> bool:
-        """`NAME`, `!NAME` or `NAME >= 5` of an expression."""
-        plain = text.strip(" ()")
+        """`NAME`, `!NAME` or `NAME >= 5`, and what `||`, `&&` and brackets make of them."""
+        plain = text.strip()
+        for sign, joined in (("||", any), ("&&", all)):
+            if len(ways := split(plain, (sign,))) > 1:
+                return joined(self._is_so(way.removeprefix(sign)) for way in ways)
+        if plain.startswith("("):
+            return self._is_so(plain[1:].removesuffix(")"))
         if plain.startswith("!"):
             return not self._is_so(plain[1:])
         if compared := _COMPARES.fullmatch(plain):
@@ -205,7 +221,7 @@ class Preprocessor:
             if one.isdigit() and other.isdigit():
                 return _SIGNS[compared[2]](int(one), int(other))
             return (one == other) == (compared[2] != "!=")
-        return plain in self.names
+        return (plain in self.names or plain.isdigit()) and self._known(plain) != "0"
 
     def _known(self, word: str) -> str:
         return self.defined.get(word, _VERSIONS.get(word, word)).strip().strip("\"'")
@@ -221,14 +237,14 @@ class Preprocessor:
         if name in self._fixed or (known and word == "trydef"):
             return
         self.names.add(name)
-        self.defined[name] = re.sub(r"\s+#\s.*$", "", value)
+        self.defined[name] = self._substituted(_without_comments(value))
 
     def _substitute(self, word: str, rest: str) -> None:
         text = rest.strip().strip("\"'")
         parts = text[1:].split(text[0]) if text else []
         if len(parts) < 2:
             return
-        old, new, quoted = parts[0], parts[1], ""
+        old, new, quoted = parts[0], self._substituted(parts[1]), ""
         if word != "subst" and _WORD.fullmatch(old):
             self.names.add(old)
             self.replaced.add(old)
@@ -240,6 +256,10 @@ class Preprocessor:
             self.substitutions.append(Substitution(re.compile(old), new, quoted))
         except re.error:
             self.substitutions.append(Substitution(re.compile(re.escape(old)), new, quoted))
+
+
+def _without_comments(text: str) -> str:
+    return _TEXT_OR_COMMENT.sub(lambda found: found[1] or "", text).strip()
 
 
 def _name_of_placeholder(found: re.Match[str]) -> str:
