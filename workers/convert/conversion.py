@@ -17,7 +17,7 @@ from workers.convert.settings import Settings
 from workers.convert.timers import functions, timed
 from workers.convert.tokens import Source
 from workers.convert.wanted import complete, with_listeners
-from workers.convert.words import RECORDS, words
+from workers.convert.words import COSTS, RECORDS, words
 
 
 class Made(NamedTuple):
@@ -116,24 +116,30 @@ def _why_idle(kind: str, name: str) -> str:
 def tell(read: Preprocessor, account: Account, source: Source) -> tuple[list[Told], int]:
     """Each line that says something with what became of it, and how many say nothing."""
     said = {row for token in source.tokens for row in range(token.row, token.last + 1)}
-    verdicts: dict[tuple[str, int], Entry] = {}
+    verdicts: dict[str, list[Entry]] = {}  # a line may be included twice, or be a macro of m4
     for row, entries in enumerate(account.entries()):
         if row in said and read.lines[row].text.strip():
-            entry = entries[0] if entries else Entry(CARRIED, "with what surrounds it")
-            if len(entries) > 1:
-                entry = entry._replace(text="; ".join(dict.fromkeys(each.text for each in entries)))
-            verdicts[read.lines[row].file, read.lines[row].number] = entry
+            found = entries or [Entry(CARRIED, "with what surrounds it")]
+            verdicts.setdefault(read.lines[row].place, []).extend(found)
     for remark in read.remarks:
         verdict = DECIDE if remark.matters else IDLE
-        verdicts[remark.line.file, remark.line.number] = Entry(verdict, remark.text)
+        verdicts.setdefault(remark.line.place, []).append(Entry(verdict, remark.text))
     told, blank = [], 0
     for line in _once(read.total):
-        entry_here = verdicts.get((line.file, line.number))
-        if entry_here is None:
-            blank += 1
+        if line.place in verdicts:
+            told.append(Told(line, _as_one(verdicts[line.place])))
         else:
-            told.append(Told(line, entry_here))
+            blank += 1
     return told, blank
+
+
+def _as_one(entries: list[Entry]) -> Entry:
+    """All decisions, at the cost of the dearest; else what is carried over, or the first."""
+    decisions = [each for each in entries if each.verdict == DECIDE]
+    if not decisions:
+        return min(entries, key=lambda each: each.verdict != CARRIED)
+    text = "; ".join(dict.fromkeys(each.text for each in decisions))
+    return Entry(DECIDE, text, min((each.cost for each in decisions), key=COSTS.index))
 
 
 def _once(lines: list[Line]) -> list[Line]:

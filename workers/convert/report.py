@@ -83,7 +83,7 @@ def sum_of(told: list[Told]) -> str:
     return f"{len(told)} lines: {parts}"
 
 
-_SECRET: Final = re.compile(r"((?::|//)[\w.-]+:)[^@\s\"',)]+(?=@)")  # `//user:password@`
+_SECRET: Final = re.compile(r"((?::[\w.-]+|//[\w.-]*):)[^@\s\"',)]+(?=@)")  # `//user:pw@`
 
 
 def written(told: list[Told], blank: int, remarks: list[str]) -> str:

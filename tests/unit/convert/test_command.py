@@ -117,7 +117,7 @@ Carried over:
   x.cfg:5-6  routing.py, route[]
   x.cfg:7  nobody gets further than this
   x.cfg:8  routing.py, route[]
-  part.m4:1-2  routing.py, route[]
+  a/part.m4:1-2  routing.py, route[]
   a/more.cfg:2-4  routing.py, route[]
   x.cfg:10-11  routing.py, route[]
 
