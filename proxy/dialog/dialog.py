@@ -59,7 +59,7 @@ from proxy.dialog.steps import (
 )
 from proxy.dialog.store import DialogStore, version_of
 from proxy.errors import ShmError, TableFull
-from proxy.limits.bounds import DIALOG_PROFILES, DIALOG_VARIABLES_BYTES
+from proxy.limits.bounds import DIALOG_PROFILES, DIALOG_VARIABLES_BYTES, DIALOG_VARIABLES_LISTED
 from proxy.limits.counters import (
     EXPIRED_DIALOGS,
     FAILED_DIALOGS,
@@ -348,6 +348,8 @@ class Dialog:
             if len(name) > 0xFF or sum(map(len, (*variables, *variables.values()))) > VARIABLE_ROOM:
                 return False
             blob = listed(list(variables.items()))
+            if len(blob) > DIALOG_VARIABLES_LISTED:
+                return False
             if self._commit(bytearray(with_string(self.payload, VARIABLES, blob))):
                 return variables[name] == self.variable(name)
         return False

@@ -27,7 +27,7 @@ from proxy.dialog.opensips_part import (
     split,
     typed,
 )
-from proxy.dialog.soundness import is_plausible
+from proxy.dialog.soundness import PAIR_OVERHEAD, is_plausible
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
 from proxy.limits import bounds
@@ -176,7 +176,7 @@ def read_row(row: Mapping[str, Any], known: DialogRecord | None = None) -> Dialo
         variables = {name: value for name, value in texts.items() if name not in HIDDEN}
         if kept := kept_of(row, THEIR_FLAGS, listed, _bytes(row["profiles"])):
             variables[KEPT] = kept
-        variables = _bounded(variables.items(), bounds.DIALOG_VARIABLES_BYTES)
+        variables = _bounded(variables.items())
         if variables != record.variables:
             record.variables = variables
     if _checked(record) != before:
@@ -341,11 +341,14 @@ def _checked(record: DialogRecord) -> bytes:
     return payload
 
 
-def _bounded(pairs: Iterable[tuple[bytes, bytes]], room: int) -> dict[bytes, bytes]:
+def _bounded(pairs: Iterable[tuple[bytes, bytes]]) -> dict[bytes, bytes]:
+    """The variables that a record has room for."""
     kept: dict[bytes, bytes] = {}
+    size = 0
     for name, value in pairs:
-        room -= len(name) + len(value)
-        if room >= 0 and len(name) <= 0xFF:
+        size += len(name) + len(value)
+        fits = size + PAIR_OVERHEAD * (len(kept) + 1) <= bounds.DIALOG_VARIABLES_LISTED
+        if fits and size <= bounds.DIALOG_VARIABLES_BYTES and len(name) <= 0xFF:
             kept[name] = value
     return kept
 

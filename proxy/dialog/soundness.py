@@ -45,7 +45,7 @@ from proxy.limits.bounds import (
     DIALOG_ROUTES_BYTES,
     DIALOG_SDP_BYTES,
     DIALOG_URI_BYTES,
-    DIALOG_VARIABLES_BYTES,
+    DIALOG_VARIABLES_LISTED,
     PROFILE_NAME_BYTES,
     PROFILE_VALUE_BYTES,
     TAG_BYTES,
@@ -60,7 +60,7 @@ LAST_REASON = int(max(EndReason))
 LAST_MOMENT = 0xFFFFFFFF * 1000  # milliseconds; until then seconds fit into 32 bits
 HOST_PORT_BYTES = 64
 PAIR_OVERHEAD = 3  # bytes of a list for each pair beside name and value
-ALL_VARIABLES = 255 * PAIR_OVERHEAD + DIALOG_VARIABLES_BYTES
+ALL_VARIABLES = DIALOG_VARIABLES_LISTED
 ALL_PROFILES = DIALOG_PROFILES * (PAIR_OVERHEAD + PROFILE_NAME_BYTES + PROFILE_VALUE_BYTES)
 # How long each string may be, in the layout's order.
 MOST = (

@@ -75,6 +75,7 @@ DIALOG_CONTACT_BYTES: Final = 512  # of a remote target; a longer one is not kep
 DIALOG_ROUTES_BYTES: Final = 2_048  # of a route set
 DIALOG_URI_BYTES: Final = 512  # of From and To; a longer one is kept cut off
 DIALOG_VARIABLES_BYTES: Final = 4_096  # names and values together, OpenSIPS' `dialog.vars` column
+DIALOG_VARIABLES_LISTED: Final = DIALOG_VARIABLES_BYTES + 255 * 3  # with 3 bytes more for each
 DIALOG_PROFILES: Final = 8  # that one dialog may be in
 PROFILE_NAME_BYTES: Final = 31
 PROFILE_VALUE_BYTES: Final = 96

@@ -841,6 +841,15 @@ def test_variables_are_bounded(hands):
     assert dialog.set_variable(b"b", b"x" * 100)
 
 
+def test_many_small_variables_make_no_record_that_peers_refuse(hands):
+    dialog = hands.create()
+    assert all(dialog.set_variable(b"%03d" % number, b"") for number in range(255))
+    assert dialog.set_variable(b"000", b"x" * (4_096 - 255 * 3))
+    assert dialog.set_variable(b"000", b"x" * (4_096 - 256 * 3))
+    assert not dialog.set_variable(b"255", b"")
+    assert is_plausible_record(dialog.payload)
+
+
 def test_a_name_that_is_too_long_stays_as_it_came(hands):
     dialog, longest = hands.create(), b"x" * 512
     dialog.sent_as(b"sip:c@h", longest, longest + b"x")

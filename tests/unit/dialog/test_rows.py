@@ -228,6 +228,9 @@ def test_what_a_row_says_is_taken_up_to_its_bounds():
     assert [*read_row(row).variables] == names[:1]
     row["vars"] = joined([(b"all", b"v" * (bounds.DIALOG_VARIABLES_BYTES - 3)), (b"n", b"")])
     assert [*read_row(row).variables] == [b"all"]
+    names = [b"%016d" % number for number in range(256)]
+    row["vars"] = joined([(name, b"") for name in names])
+    assert [*read_row(row).variables] == names[:255], "each takes some bytes of its own"
     uris = "from_uri", "to_uri", "mangled_from_uri", "mangled_to_uri"
     numbers = dict.fromkeys(("caller_cseq", "caller_ping_cseq", "callee_ping_cseq"), 2**32 - 1)
     found = read_row(row | dict.fromkeys(uris, "u" * 999) | numbers | {"timeout": float("inf")})
