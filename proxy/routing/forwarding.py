@@ -28,23 +28,25 @@ REASON = re.compile(rb";\s*reason\s*=\s*\"?([a-z-]{1,20})", re.IGNORECASE)
 
 async def follow(request: Request, outcome: Outcome | Tried, at_most: int) -> Outcome | Tried:
     """What `request.follow()` does."""
+    if not 300 <= outcome.status < 400 or outcome.response is None:
+        return outcome
     domains = request.worker.registrar.rules.domains
-    while 300 <= outcome.status < 400 and outcome.response is not None:
-        phone = give_up_redirections(request.context, request.tried)
-        called, response, been = request.uri, outcome.response, request.been
-        if been is None:
-            been = request.been = []
-        been.append(domains.aor(called))
-        place = b""
-        if phone is not None and len(been) <= at_most:
-            place = next_place(response, phone, called, domains, been)
-        if not place:
-            return ended(480)
-        outcome = await go_to(request, place, called, diversion(called, response))
-    return outcome
+    phone = give_up_redirections(request.context, request.tried)
+    called, response, been = request.uri, outcome.response, request.been
+    if been is None:
+        been = request.been = []
+    been.append(domains.aor(called))
+    place = b""
+    if phone is not None and len(been) <= at_most:
+        place = next_place(response, phone, called, domains, been)
+    if not place:
+        return ended(480)
+    return await go_to(request, place, called, diversion(called, response), at_most)
 
 
-async def go_to(request: Request, place: bytes, called: Uri, why: bytes) -> Outcome:
+async def go_to(
+    request: Request, place: bytes, called: Uri, why: bytes, at_most: int
+) -> Outcome | Tried:
     """Let the policy decide about another address, as if who was called did call it.
 
     Where that comes to nothing, the request is again what it was.
@@ -68,16 +70,17 @@ async def go_to(request: Request, place: bytes, called: Uri, why: bytes) -> Outc
             outcome = ended(request.unplaced or 480)
         elif not outcome.status:
             await outcome
+        last = await follow(request, outcome, at_most)  # at the expense of who is called by now
     finally:
         request.forwarder = forwarder
-    if outcome.status >= 300:
-        name_forwarder(request, b"")
+    if last.status >= 300:
+        name_forwarder(request, b"" if forwarder is None else forwarder.aor)
         request.redirect(uri)
         relay.changes, relay.message = changes, message
         # Names that were changed stay among the originals: answers from there still bear them.
         for header, value in [*relay.originals.items()]:
             relay.rename(header, relay.amended().given(header) or value)
-    return outcome
+    return last
 
 
 def before_engines(request: Request) -> Message:
@@ -132,15 +135,17 @@ def diversion(called: Uri, response: Message) -> bytes:
 def give_up_redirections(context: Fork | None, first: int) -> Target | None:
     """Let no caller hear of a 3xx; the phone that has sent it, of the branches from `first` on.
 
-    None where that was none of our phones: who it speaks for is not known.
+    None where that was none of our phones: who it speaks for is not known. Nor is any followed
+    twice.
     """
     if context is None:
         return None
     chosen = context.chosen(first)
+    is_new = 300 <= chosen.status < 400
     for branch in context.branches:
         if 300 <= branch.status < 400:
             branch.status, branch.response = 480, None
-    return chosen.target if chosen.target.methods else None
+    return chosen.target if is_new and chosen.target.methods else None
 
 
 def ended(status: int) -> Outcome:

@@ -147,6 +147,46 @@ def test_the_policy_hears_why_a_place_is_not_called(tmp_path):
     assert last.line == "299 [403, 300, 480]"
 
 
+PAYING = """
+async def on_request(request):
+    request.record_route()
+    payer = request.transferred_by and request.transferred_by.aor
+    if request.uri.user.isdigit():
+        request.log("pays", payer=payer)
+        return request.reply(403)
+    outcome = await request.relay(request.lookup())
+    if {follows} or not payer:
+        await request.follow(outcome)
+    if {goes_on} and payer:
+        request.relay(request.lookup("sip:voicemail@example.com"))
+"""
+
+
+def forwarded_twice(folder: Path, follows: bool, goes_on: bool) -> tuple[PolicyKit, list]:
+    """Bob sends a call to Carol, and she to a number that nobody may call."""
+    (folder / "routing.py").write_text(PAYING.format(follows=follows, goes_on=goes_on))
+    kit = PolicyKit(folder / "routing.py", profiles=[])
+    for user, place in PHONES.items():
+        kit.register(f"sip:{user}@example.com", f"sip:{user}@{place}")
+    sent = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)
+    for user in ("carol", "900"):
+        sent = send_on(kit, sent[-1], f"<sip:{user}@example.com>")
+    return kit, sent
+
+
+@pytest.mark.parametrize("follows", [True, False])
+def test_nobody_pays_for_where_the_next_phone_sends_a_call(tmp_path, follows):
+    kit, sent = forwarded_twice(tmp_path, follows, goes_on=False)
+    assert [fields["payer"] for *_, fields in kit.world.log.events] == [b"carol@example.com"]
+    assert sent[-1].message.status == 480
+
+
+def test_who_forwards_pays_again_when_the_next_one_has_done_so_in_vain(tmp_path):
+    kit, sent = forwarded_twice(tmp_path, follows=True, goes_on=True)
+    assert sent[-1].to.hostport.decode() == PHONES["voicemail"]
+    assert record_of(kit).forwarded_by == b"bob@example.com"
+
+
 def test_never_in_circles(kit):
     invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
     second = send_on(kit, invite, "<sip:carol@example.com>")[-1]
