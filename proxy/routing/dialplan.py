@@ -179,5 +179,5 @@ def _compiled(expression: str, has_case: bool) -> re.Pattern[str]:
     plain = _CLASS.sub(lambda found: CLASSES[found[1]], expression)
     try:
         return re.compile(plain, re.ASCII if has_case else re.ASCII | re.IGNORECASE)
-    except re.error as error:
+    except (re.error, OverflowError) as error:
         raise ValueError(f"{expression!r} is no expression of Python: {error}") from None

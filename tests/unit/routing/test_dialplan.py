@@ -80,6 +80,7 @@ def test_the_lowest_priority_holds_then_the_first_row():
     ("rule", "told"),
     [
         ({"match_exp": "(1"}, "is no expression"),
+        ({"match_exp": "^0{4930123456789}"}, "is no expression"),
         ({"match_exp": "[[:graph:]]"}, "has a class [:graph:]"),
         ({"match_exp": "1", "subst_exp": "(1)", "repl_exp": r"\1\2"}, r"\2, which its subst"),
         ({"match_exp": "1", "repl_exp": "$rU"}, "has a variable"),
