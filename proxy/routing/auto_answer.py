@@ -19,9 +19,10 @@ ANSWERS = re.compile(rb"answer|intercom", re.IGNORECASE)
 def remove_auto_answer(changes: HeaderChanges) -> int:
     """Take it out of a request, and leave pictures and ring tones; how many lines had it."""
     removed = sum(changes.remove(name) for name in MODES)
+    edits = dict(changes.edits)
     for name in HINTS:
         for index in changes.message.lines_named(name):
-            values = split_commas(changes.message.value(index))
+            values = split_commas(edits.get(index, changes.message.value(index)) or b"")
             kept = [value for value in values if not ANSWERS.search(value)]
             if len(kept) < len(values):
                 changes.edit(index, b", ".join(kept) or None)

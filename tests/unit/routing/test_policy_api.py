@@ -266,6 +266,16 @@ def test_no_stranger_listens_to_a_room(kit: Make, line: str, left: str | None) -
     assert sent.named(b"Alert-Info") == [b"<tone>,<bell>"]
 
 
+@pytest.mark.parametrize(
+    ("change", "left"),
+    [("remove_header('Alert-Info')", []), ("replace_header('Alert-Info', '<bell>')", [b"<bell>"])],
+)
+def test_a_ring_tone_stays_as_the_policy_has_set_it(kit: Make, change: str, left: list) -> None:
+    office = kit(f"request.{change}\nassert request.remove_auto_answer() == 0\n{TO_BOB}")
+    invite = INVITE.replace("X-Odd:", "Alert-Info: <tone>, <intercom>\n    X-Odd:", 1)
+    assert one(office.receive(invite), "INVITE").message.named(b"Alert-Info") == left
+
+
 def test_what_rings_too_long_is_cancelled(kit: Make) -> None:
     office = kit(PATIENT)
     invite = one(office.receive(INVITE), "INVITE")
