@@ -383,6 +383,7 @@ class Fork(BranchUser):
         """A phone was not reached by its newest flow: by the next one (RFC 5626 §7)."""
         other = branch.target.other_flow
         if other is not None and not self.final_status:
+            other.headers = branch.target.headers
             self.open += 1
             self.start_branch(other, branch.breadth, now)
 

@@ -226,6 +226,7 @@ class Waker:
             return
         context = cast("Fork", branch.context)
         phone.sleeper = None  # it need not be woken again
+        phone.headers = before.headers
         context.open += 1
         context.start_branch(phone, branch.breadth, now)
         self.give_up(one, now)

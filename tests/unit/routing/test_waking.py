@@ -34,8 +34,8 @@ CALL = {"provider": "apns", "param": "TEAM.org.example.voip", "prid": "00fc13ad"
 class Phones:
     """A proxy with one mobile phone, which comes and goes by TCP, and desk phones by UDP."""
 
-    def __init__(self, folder: Path, rows: int = 100) -> None:
-        self.kit = PolicyKit(POLICY)
+    def __init__(self, folder: Path, rows: int = 100, policy: Path = POLICY) -> None:
+        self.kit = PolicyKit(policy)
         self.kit.web.answers[PUSH_URL] = (200, b"")
         self.table = LocationTable.create(str(folder / "waking.table"), rows)
         self.open = FlowTable.create(0, 7)
@@ -57,7 +57,9 @@ class Phones:
         worker.kept = KeptRequests(worker, self.table, process)
         worker.waker = Waker(worker, worker.kept)
 
-    def register(self, token: str = TOKEN, port: int = 0, connects: bool = True) -> None:
+    def register(
+        self, token: str = TOKEN, port: int = 0, connects: bool = True, outbound: str = ""
+    ) -> None:
         """The phone connects from a new port and registers."""
         self.slot += 1
         if connects:
@@ -72,7 +74,8 @@ class Phones:
             To: <sip:bob@example.com>
             Call-ID: registration
             CSeq: {self.slot} REGISTER
-            Contact: <sip:bob@10.0.0.7:{port or 5060 + self.slot};transport=tcp{token}>
+            Contact: <sip:bob@10.0.0.7:{port or 5060 + self.slot};transport=tcp{token}>{outbound}
+            Supported: outbound
             Expires: 604800
             Content-Length: 0
             """
@@ -146,6 +149,36 @@ def test_a_sleeper_gets_a_push_and_rings_when_it_comes(phones):
     assert len(phones.pushes) == 1
     names = ("pushes_sent", "phones_woken", "pushes_refused")
     assert [kit.count(f"sipherd:{name}") for name in names] == [1, 1, 0]
+
+
+FOR_EACH = """
+async def on_request(request):
+    if request.method == "REGISTER":
+        return request.save()
+    phones = request.lookup()
+    request.add_header("Alert-Info", "<bell>", phones[0])
+    request.relay(phones)
+"""
+
+
+def test_lines_for_one_phone_reach_it_when_it_has_woken_up(tmp_path):
+    (tmp_path / "routing.py").write_text(FOR_EACH)
+    phones = Phones(tmp_path, policy=tmp_path / "routing.py")
+    phones.register()
+    phones.sleep()
+    phones.kit.request("INVITE", "sip:bob@example.com")
+    phones.register()
+    assert phones.goes_to_phone(phones.kit.advance(0.3)).header("Alert-Info") == "<bell>"
+
+
+def test_lines_for_one_phone_reach_it_by_its_other_flow(tmp_path):
+    (tmp_path / "routing.py").write_text(FOR_EACH)
+    phones = Phones(tmp_path, policy=tmp_path / "routing.py")
+    for flow in (1, 2):
+        phones.register("", outbound=f';+sip.instance="<urn:uuid:1>";reg-id={flow}')
+    first = phones.goes_to_phone(phones.kit.request("INVITE", "sip:bob@example.com"))
+    second = phones.kit.answer(first, 430)[-1]
+    assert (second.to.port, second.header("Alert-Info")) == (40_001, "<bell>")
 
 
 def test_nobody_comes_in_the_place_of_a_phone_that_sleeps(phones):
