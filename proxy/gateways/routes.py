@@ -87,7 +87,7 @@ class Router:
             for rule in self._decode(value):  # by falling priority
                 if rule.time == ALWAYS or self.book.holds(rule.time):
                     return prefix.decode(), rule
-        return self.rule_for(number[1:], group) if digits.startswith(b"+") else None
+        return self.rule_for(number.lstrip("+"), group) if digits.startswith(b"+") else None
 
     def routes(self, number: str, group: int, uniform: Uniform) -> Routes:
         """The gateways for a number, without those that no table knows."""

@@ -36,3 +36,9 @@ def test_the_second_is_drawn_by_the_weights_of_those_who_are_left() -> None:
         draws = iter([first, 0.4, 0.0])
         listed = [("a", 8), ("b", 1), ("c", 1)]
         assert ordered(listed, BY_WEIGHT, lambda draws=draws: next(draws)) == names
+
+
+def test_a_number_is_found_behind_any_number_of_plus_signs() -> None:
+    book, rule = RouteBook.write(None, {(7, b"49"): b""}, 0, b""), Rule(1, 0, ALWAYS, "", [])
+    router = Router(book, {}, {}, {}, lambda value: [rule])
+    assert [router.rule_for("+" * many + "4930", 7) for many in (0, 1, 2_000)] == [("49", rule)] * 3
