@@ -184,9 +184,14 @@ class Request(ServerRequest):
             return home is not None and home == self.forwarder.domain
         if home is None:
             return False
-        end = self.message.from_at[3]
-        is_alike = cut(self.message.data, end - len(host) - 1, end) == b"@" + host
-        if is_alike and self.worker.identity.serves(host):
+        data, start, end = self.message.data, self.message.from_at[2], self.message.from_at[3]
+        is_alike = cut(data, end - len(host) - 1, end) == b"@" + host
+        # In another scheme the same letters name no domain: nobody would ask for a password.
+        if (
+            is_alike
+            and cut(data, start, start + 4) == b"sip:"
+            and self.worker.identity.serves(host)
+        ):
             return True
         caller = caller_of(self.message)
         return caller is not None and is_colleague(self.worker, caller, home)

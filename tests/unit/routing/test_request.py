@@ -10,7 +10,7 @@ from proxy.registrar.lookup import target_for
 from proxy.routing.policy.request import Request
 from proxy.sip.address import Address, address_by
 from tests.scenarios.world import Sent, World, address
-from tests.unit.routing.bench import CALLER, request, world
+from tests.unit.routing.bench import CALLER, request, with_policy, world
 
 BOB = address("192.0.2.2:5060")
 
@@ -123,3 +123,19 @@ def test_a_bad_uri_that_a_policy_meets_is_the_callers_fault(tmp_path):
     (sent,) = here.collect()
     assert sent.data.startswith(b"SIP/2.0 400 Contact: no URI\r\n")
     assert here.count("sipherd:policy_errors") == 0
+
+
+@pytest.mark.parametrize(
+    ("caller", "said"),
+    [
+        ("sip:alice@example.com", "True True"),
+        ("SIPS:alice@example.com", "True True"),
+        ("mailto:alice@example.com", "False False"),
+        ("sipx:alice@example.com", "False False"),
+        ("tel:1;x=@example.com", "False False"),
+    ],
+)
+def test_nobody_is_a_colleague_who_would_not_be_asked_for_his_password(tmp_path, caller, said):
+    asked = "request.reply(200, f'{request.is_from_colleague} {request.is_from_us}')"
+    sent = with_policy(tmp_path, asked).request("OPTIONS", "sip:bob@example.com", caller=caller)
+    assert sent[-1].line == f"200 {said}"
