@@ -110,7 +110,7 @@ class Signer:
             return False
         try:
             suffix = int(branch[23:], 16)
-        except ValueError:
+        except (ValueError, OverflowError):  # compiled, a minus sign gives the latter
             return False
         return has_digits(branch, len(COOKIE), self._mac(next_branch, origin, response, suffix))
 

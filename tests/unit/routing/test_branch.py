@@ -101,7 +101,8 @@ def test_only_our_own_responses_are_recognised():
     assert not signer.is_ours(branch, b"z9hG4bKa", HOST, response(branch, cseq=2))
     forged = branch[:-1] + (b"0" if branch[-1:] != b"0" else b"1")
     assert not signer.is_ours(forged, b"z9hG4bKa", HOST, response(forged))
-    assert not signer.is_ours(b"z9hG4bK", b"z9hG4bKa", HOST, response(b"z9hG4bKx"))
+    for odd in (b"z9hG4bK", branch[:-16] + b"-" + branch[-15:], branch[:-1] + b"x"):
+        assert not signer.is_ours(odd, b"z9hG4bKa", HOST, response(odd))
 
 
 def test_what_is_signed_may_not_be_cut_elsewhere():
