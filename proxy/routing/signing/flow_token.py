@@ -11,6 +11,8 @@ place later on is looked for there.
 
 from __future__ import annotations
 
+import re
+
 import cython
 
 from proxy.constants import SIP_PORT
@@ -40,6 +42,7 @@ CALLER = b";caller="
 CALLEE = b";callee="
 COOKIE_IS = b";k="
 MAC_BYTES = 16
+WAY = re.compile(rb";(?:transport|flow)=[^;@]*(?=;|$)", re.IGNORECASE)
 
 
 def flow_token(signer: Signer, side: bytes, call_id: bytes, contact: bytes, reach: bytes) -> bytes:
@@ -106,4 +109,6 @@ def contact_at(contact: bytes, reach: bytes) -> bytes:
     hostport, _, params = reach.partition(b";")
     host, _, port = hostport.rpartition(b":")
     uri = uri_with(parse_uri(contact), None, host, int(port))
-    return b"<" + uri + (b";" + params if params else b"") + b">"
+    if params:  # none may stand twice (RFC 3261 §19.1.1)
+        uri = WAY.sub(b"", uri) + b";" + params
+    return b"<" + uri + b">"

@@ -277,5 +277,6 @@ def test_a_token_counts_for_nothing_else():
 
 def test_a_contact_that_leads_to_its_phone():
     assert contact_at(CONTACT, b"203.0.113.8:40001") == b"<sip:bob@203.0.113.8:40001;ob>"
-    flow = contact_at(b"sip:x@df7jal.invalid", b"[2001:db8::9]:80;transport=ws;flow=1")
-    assert flow == b"<sip:x@[2001:db8::9]:80;transport=ws;flow=1>"
+    for said in (b";ob", b";transport=ws;ob", b";ob;Transport=WS"):  # once: RFC 3261 §19.1.1
+        flow = contact_at(b"sip:x@df7jal.invalid" + said, b"[2001:db8::9]:80;transport=wss;flow=1")
+        assert flow == b"<sip:x@[2001:db8::9]:80;ob;transport=wss;flow=1>"
