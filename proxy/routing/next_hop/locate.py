@@ -176,22 +176,24 @@ def _places(name: bytes, hop: NextHop, uniform: Uniform, transports: Sequence[in
         streams = [one for one in transports if one != UDP and not WAYS[one].is_web]
         others = [(one, WAYS[one].prefix + name) for one in streams]
         services = [chosen] if chosen else services + others
+    declined = ""
     for transport, service in services:
         (answer,) = yield (Query(service, "SRV"),)
         if answer.failed:
             raise SearchFailed(SILENT)
         records = cast("tuple[Srv, ...]", answer.records)
-        if records:
-            return transport, _offered(records, transport, uniform)
+        if offered := _offered(records, uniform):
+            return transport, offered
+        if records and not declined:  # RFC 2782: decidedly not by this transport
+            declined = TRANSPORTS[transport].decode().upper()
+    if declined:
+        raise SearchFailed(f"the domain offers no SIP over {declined}")
     transport = services[0][0]
     return transport, [Srv(0, 0, WAYS[transport].port, name)]
 
 
-def _offered(records: Sequence[Srv], transport: int, uniform: Uniform) -> list[Srv]:
+def _offered(records: Sequence[Srv], uniform: Uniform) -> list[Srv]:
     offered = [record for record in records if record.port and is_name(record.target)]
-    if not offered:
-        way = TRANSPORTS[transport].decode().upper()
-        raise SearchFailed(f"the domain offers no SIP over {way}")
     offered.sort(key=_priority)
     return srv_order(offered[:DNS_RECORDS], uniform)
 

@@ -199,6 +199,19 @@ def test_unusable_naptr_falls_back_to_srv(answer):
     assert services == [b"_sip._udp.example.com", b"_sip._tcp.example.com"]
 
 
+def test_a_domain_that_declines_udp_is_reached_by_what_it_offers():
+    zone: Zone = {
+        (b"_sip._udp.example.com", "SRV"): DnsAnswer((Srv(0, 0, 0, b""),), 60),
+        (b"example.com", "A"): a(b"192.0.2.1"),
+    }
+    hop = NextHop(b"example.com", 0, b"")
+    declined = Located((), "the domain offers no SIP over UDP")
+    assert search(hop, zone, transports=(UDP, TCP))[0] == declined
+    zone[b"_sip._tcp.example.com", "SRV"] = DnsAnswer((Srv(0, 0, 5070, b"example.com"),), 60)
+    (target,) = search(hop, zone, transports=(UDP, TCP))[0].targets
+    assert target.reach == b"192.0.2.1:5070;transport=tcp"
+
+
 def test_srv_failover_order_with_ports():
     zone: Zone = {
         (b"_sip._udp.example.com", "SRV"): DnsAnswer(
