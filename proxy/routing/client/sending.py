@@ -15,9 +15,10 @@ from proxy.dialog.within import HEADER_LINES, MAX_FORWARDS
 from proxy.errors import BadMessage
 from proxy.limits.bounds import OWN_REQUEST_BYTES
 from proxy.limits.counters import OWN_REQUESTS
-from proxy.registrar.lookup import Target, target_for
+from proxy.registrar.lookup import Target, is_sips, target_for
 from proxy.routing.client.client_request import UNANSWERED, Build, ClientRequest
 from proxy.routing.next_hop.flows import reachable
+from proxy.routing.next_hop.homes import is_private
 from proxy.routing.questions.pending import LATE, Pending
 from proxy.routing.worker_context import WorkerContext
 from proxy.sip.headers import parse_name_addr, split_commas
@@ -107,7 +108,7 @@ class Sending(Pending):
             self.finish(self.best)
         for target in targets:
             self.worker.counters.add(OWN_REQUESTS, 1)
-            name = self.call_id + b" " + target.uri + b" " + target.received
+            name = self.call_id + b" " + target.uri + b" " + target.received + target.path
             build = partial(self._datagram, target)
             Copy(self.worker, self.wanted.method, name, build, self).send_to(
                 next_hop_of(target), target.socket
@@ -120,6 +121,8 @@ class Sending(Pending):
         if not is_user and not worker.identity.is_ours(uri):
             return [target_for(self.wanted.uri)]
         phones = worker.registrar.phones_of(uri, self.wanted.method, worker.wall)
+        if is_sips(self.wanted.uri):
+            phones = [phone for phone in phones if is_private(phone)]
         if worker.homes is not None:
             phones = worker.homes.reach(self, self.wanted.uri, phones)
         return reachable(worker, phones)
@@ -143,9 +146,9 @@ class Sending(Pending):
         return b"".join(lines)
 
     def answered(self, answer: Answer) -> None:
-        """By one of them: the first who takes it decides, else the last who says anything."""
+        """By one of them: the first who takes it decides, else the first who says most."""
         self.under_way_to -= 1
-        if self.best.status in (NO_PHONE, UNANSWERED) or answer.status < 300:
+        if self.best.response is None or weight_of(answer) > weight_of(self.best):
             self.best = answer
         if answer.status < 300 or self.under_way_to == 0:
             self.finish(self.best)
@@ -177,6 +180,15 @@ class Copy(ClientRequest):
     def tell(self, status: int) -> None:
         """It is over."""
         self.sending.answered(Answer(status, self.response))
+
+
+def weight_of(answer: Answer) -> int:
+    """How much an answer says: silence least, then that nobody is there, a refusal, a 2xx."""
+    if answer.response is None or answer.status == UNANSWERED:
+        return 0
+    if answer.status == NO_PHONE:
+        return 1
+    return 3 if answer.status < 300 else 2
 
 
 def next_hop_of(target: Target) -> bytes:

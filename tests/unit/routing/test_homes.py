@@ -152,6 +152,18 @@ def test_a_message_of_our_own_goes_by_the_other_home_as_well(tmp_path):
     assert (there.to, there.message.body, there.header("Record-Route")) == (bob.at, b"Hello", None)
 
 
+def test_a_message_of_our_own_is_another_transaction_for_each_home(tmp_path):
+    berlin, _, _ = two_homes(tmp_path, telling)
+    berlin.worker.homes.others[3] = b"203.0.113.1:5060"
+    payload, stamp = berlin.location.snapshot(b"bob@example.com")
+    (desk,), (mobile,) = decode(payload), decode(payload)
+    mobile.contact, mobile.origin = b"sip:bob@203.0.113.2", 3
+    commit_record(berlin.location, b"bob@example.com", stamp, encode([desk, mobile]))
+    alice = Telephone("alice", address(PLACES["alice"]))
+    sent = berlin.deliver(alice.request("OPTIONS", "sip:example.com"), alice.at)
+    assert len({one.to for one in sent}) == len({one.message.branch for one in sent}) == 2
+
+
 def test_a_home_that_is_silent_costs_two_seconds(tmp_path):
     berlin, _, _ = two_homes(tmp_path)
     alice = Telephone("alice", address(PLACES["alice"]))

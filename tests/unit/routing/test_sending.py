@@ -98,6 +98,8 @@ def test_its_call_id_leads_the_answers_to_this_worker(tmp_path):
     [
         ((408, 486), (0, 486)),
         ((486, 408), (0, 486)),
+        ((480, 408), (0, 480)),
+        ((480, 486), (0, 486)),
         ((486, 200), (0, 200)),
         ((486, 300), (0, 486)),
         ((300, 200), (0, 200)),
@@ -112,6 +114,20 @@ def test_whoever_takes_it_counts_most_and_who_is_silent_least(tmp_path, statuses
     answers = [kit.answer(*each, "Said") for each in zip(phones, statuses, strict=True)]
     told = [[one.line for one in sent] for sent in answers]
     assert told == [[f"200 {status} Said"] if status else [] for status in said]
+
+
+def test_a_phone_that_cannot_be_reached_does_not_speak_for_one_that_answers(tmp_path):
+    kit = office(tmp_path)
+    for place in ("gone.example.net", "192.0.2.3"):
+        kit.register("sip:bob@example.com", f"sip:bob@{place}:5060", source="192.0.2.3:5060")
+    (sent,) = kit.request("OPTIONS", "sip:bob@example.com")
+    assert kit.answer(sent, 415, "Said")[0].line == "200 415 Said"
+
+
+def test_who_is_named_by_sips_gets_nothing_that_others_could_read(tmp_path):
+    kit = office(tmp_path, POLICY.replace("request.uri.raw", "'sips:bob@example.com'"))
+    kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
+    assert [one.line for one in kit.request("OPTIONS", "sip:example.com")] == ["200 480"]
 
 
 def test_what_a_policy_sends_twice_comes_twice(tmp_path):
