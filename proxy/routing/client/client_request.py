@@ -47,6 +47,8 @@ class ClientRequest(TransactionUser):
         self.report = report
         self.preferred = -1
         self.our_name = b""
+        self.places: tuple[Address, ...] = ()  # of its next hop; given, nobody is asked for them
+        self.turn = 0  # which of those it goes to
         self.client: Transaction | None = None
         self.acknowledgement = b""
         self.finished = False
@@ -70,6 +72,9 @@ class ClientRequest(TransactionUser):
         identity = self.worker.identity
         self.our_name = our_name
         self.preferred = identity.sockets.get(socket, -1)
+        if self.places:
+            self._located(Located(self.places))
+            return
         address = address_reached(uri.removeprefix(b"sip:"))
         if address is not None and address.flow:
             self._send(address)
@@ -83,8 +88,9 @@ class ClientRequest(TransactionUser):
         self.worker.resolve(hop.host, hop.port, hop.transport, self._located)
 
     def _located(self, located: Located) -> None:
-        if located.targets:
-            self._send(located.targets[0])
+        self.places = located.targets
+        if self.places:
+            self._send(self.places[self.turn % len(self.places)])
         else:
             self.finish(UNREACHABLE)
 

@@ -10,6 +10,7 @@ from proxy.gateways.gateway import Gateway
 from proxy.routing.client.client_request import ClientRequest
 from proxy.routing.gateways import NO_ADDRESS, NO_ANSWER, UNAVAILABLE, Gateways, tell
 from proxy.routing.worker_context import WorkerContext
+from proxy.sip.address import Address
 from proxy.transaction.timers import Timed
 
 SILENCE = 2.0  # seconds after which an OPTIONS counts as lost
@@ -32,7 +33,7 @@ class Prober:
 
 
 class Probe(Timed):
-    """One OPTIONS; what it comes to is noted once."""
+    """One OPTIONS, and another for each further address while none lives; it is noted once."""
 
     def __init__(self, worker: WorkerContext, name: str, call_id: bytes) -> None:
         self.worker = worker
@@ -41,34 +42,38 @@ class Probe(Timed):
         self.done = False
         self.request: ClientRequest | None = None
 
-    def send(self, gateway: Gateway) -> None:
+    def send(self, gateway: Gateway, places: tuple[Address, ...] = (), turn: int = 0) -> None:
         """Ask, and wait no longer than for SILENCE."""
         build = partial(options, gateway.uri, self.call_id)
-        self.request = ClientRequest(self.worker, "OPTIONS", self.call_id, build, self.answered)
-        self.worker.layer.timers.start(self.worker.now, SILENCE, self, 0)
+        name, report = b"%b %d" % (self.call_id, turn), partial(self.note, turn)
+        self.request = ClientRequest(self.worker, "OPTIONS", name, build, report)
+        self.request.places, self.request.turn = places, turn
+        self.worker.layer.timers.start(self.worker.now, SILENCE, self, turn)
         self.request.send_to(gateway.uri, gateway.socket, gateway.our_name)
-
-    def answered(self, status: int) -> None:
-        """The final status; 408 and 503 may be our own words for silence."""
-        self.note(status)
 
     def fire(self, timer: int, now: float) -> None:
         """Nothing has come."""
-        self.note(0)
+        self.note(timer, 0)
 
-    def note(self, status: int) -> None:
-        """What the probe says of the gateway."""
+    def note(self, turn: int, status: int) -> None:
+        """What one address says of the gateway; 408 and 503 may be our own words for silence."""
         gateways: Gateways | None = self.worker.gateways
         gateway = None if gateways is None else gateways.gateway(self.name)
-        if gateways is None or gateway is None or self.done:
+        request = self.request
+        if gateways is None or gateway is None or request is None:
+            return
+        if self.done or turn != request.turn:
+            return
+        is_alive = status not in (0, UNAVAILABLE)
+        if not is_alive and turn + 1 < len(request.places):  # as a call would (RFC 3263 §4.3)
+            self.send(gateway, request.places, turn + 1)
             return
         self.done = True
         now_ms, wall_ms = int(self.worker.now * 1_000), self.worker.wall_ms
-        if status and status != UNAVAILABLE:
+        if is_alive:
             turned = health.heard(gateways.table, gateway.row, now_ms, wall_ms, True)
         else:
-            sent = self.request is not None and self.request.client is not None
-            reason = NO_ANSWER if sent or not status else NO_ADDRESS
+            reason = NO_ANSWER if request.client is not None or not status else NO_ADDRESS
             turned = health.missed(gateways.table, gateway.row, reason, wall_ms, True)
         if turned:
             tell(self.worker, gateway)

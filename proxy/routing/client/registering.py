@@ -15,6 +15,7 @@ from proxy.routing.logins import new_cnonce
 from proxy.routing.policy_faults import is_told
 from proxy.routing.worker_context import WorkerContext
 from proxy.shm.gateway_table import REGISTER_CSEQ, REGISTERED_UNTIL, REGISTRATION
+from proxy.sip.address import Address
 from proxy.sip.digest_client import CHALLENGED, Login
 from proxy.sip.header_ids import CONTACT, EXPIRES
 from proxy.sip.headers import parse_contacts
@@ -90,8 +91,11 @@ class Registering:
         self.contact = entry.contact  # the URI at which we want to be called
         self.login = Login(entry.username.encode(), entry.password.encode())
 
-    def begin(self) -> None:
-        """Send the REGISTER."""
+    def begin(self, places: tuple[Address, ...] = ()) -> None:
+        """Send the REGISTER: each attempt to the next of the gateway's addresses.
+
+        One that is repeated keeps the `places` of the first, for a nonce is good where it was made.
+        """
         if self.entry.register:
             self.note(AUTHENTICATING if self.login.answers else REGISTERING)
         else:
@@ -99,6 +103,7 @@ class Registering:
         name = f"{self.wanted.call_id} {self.cseq}".encode()
         request = Register(self.worker, "REGISTER", name, self.build, lambda status: None)
         request.registering = self
+        request.places, request.turn = places, self.wanted.attempt - 1
         request.send_to(self.entry.uri.encode(), self.entry.socket.encode())
 
     @property
@@ -123,7 +128,7 @@ class Registering:
         )
         return "".join(lines).encode()
 
-    def answered(self, status: int, response: Message | None) -> None:
+    def answered(self, status: int, response: Message | None, places: tuple[Address, ...]) -> None:
         """The final status, and the response unless we had to make the status up."""
         if response is None:
             self.fail(TIMEOUT if status == UNANSWERED else INTERNAL_ERROR, status)
@@ -131,7 +136,7 @@ class Registering:
             self.succeed(response)
         elif self.repeated + 1 < CSEQ_STEP and self.heeds(response):
             self.repeated += 1
-            self.begin()
+            self.begin(places)
         else:
             self.fail(WRONG_CREDENTIALS if status in REFUSING else REGISTRAR_ERROR, status)
 
@@ -201,7 +206,7 @@ class Register(ClientRequest):
             self.finished = True
             said = self.response
             found = said if said is not None and said.status == status else None
-            self.registering.answered(status, found)
+            self.registering.answered(status, found, self.places)
 
 
 def granted(response: Message, ours: bytes, asked: int) -> int:
@@ -209,7 +214,10 @@ def granted(response: Message, ours: bytes, asked: int) -> int:
 
     Some write it in their own way; then a single one is ours.
     """
-    contacts = parse_contacts(response.headers(CONTACT))
+    try:
+        contacts = parse_contacts(response.headers(CONTACT))
+    except BadMessage:  # it has said yes all the same
+        contacts = []
     found = [each for each in contacts if is_same(each.uri, ours)] or contacts * (
         len(contacts) == 1
     )

@@ -15,7 +15,7 @@ from proxy.shm.gateway_table import (
     REGISTERED_UNTIL,
     REGISTRATION,
 )
-from workers.testing.fake_worker import Sent
+from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
 
 LISTENERS = ("192.0.2.100:5060", "192.0.2.100:5070")
@@ -200,6 +200,19 @@ def test_silence_is_told_from_what_has_no_address(carrier: Carrier, uri: str, st
         carrier.answer(sent, 100)
     carrier.kit.advance(40)
     assert carrier.state == state
+
+
+def test_each_attempt_goes_to_the_next_address_and_a_login_to_who_has_asked(
+    carrier: Carrier,
+) -> None:
+    """The resolver draws among SRV records anew each time, and one server's nonce is its own."""
+    one, other = address("192.0.2.60:5060"), address("192.0.2.61:5060")
+    names, uri = carrier.kit.world.names, "sip:pair.example.net"
+    names[b"pair.example.net"] = (one, other)
+    sent = [carrier.register(8 * attempt, attempt, uri=uri) for attempt in (1, 2, 3)]
+    assert [each.to for each in sent] == [one, other, one]
+    names[b"pair.example.net"] = (other, one)
+    assert [each.to for each in carrier.answer(sent[2], 401, **ASKING)] == [one]
 
 
 def test_unregistering_takes_the_same_ways(carrier: Carrier) -> None:

@@ -10,12 +10,13 @@ from proxy.gateways import health
 from proxy.routing.client.probing import Prober
 from proxy.routing.gateways import Gateways
 from proxy.shm.gateway_table import DOWN, HEARD_AT, MISSES
-from workers.testing.fake_worker import Sent
+from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
 
 MEMBERS = {
     "north": {"uri": "sip:192.0.2.50", "listener": "192.0.2.100:5070"},
     "gone": {"uri": "sip:gone.example.net"},
+    "pair": {"uri": "sip:pair.example.net", "listener": "192.0.2.100:5070"},
     "named": {"uri": "sip:192.0.2.51", "our_name": "sbc.example.net:5070"},
 }
 LISTENERS = ("192.0.2.100:5060", "192.0.2.100:5070")
@@ -107,6 +108,26 @@ def test_a_name_without_an_address_is_told_from_who_is_unavailable(tmp_path, nam
     for _ in range(3):
         assert [probed.kit.answer(each, 503) for each in probed.ask()] == [[]] * (name == "north")
     assert probed.kit.log == [f"gateway is down { {'gateway': name, 'reason': reason} }"]
+
+
+@pytest.mark.parametrize("first", [0, 503])
+@pytest.mark.parametrize(("second", "misses"), [(200, 0), (503, 1), (0, 1)])
+def test_a_name_lives_while_any_of_its_addresses_does(tmp_path, first, second, misses):
+    """As calls go on to the next one (RFC 3263 §4.3)."""
+    probed, places = (
+        Probed(tmp_path, "pair"),
+        (address("192.0.2.60:5060"), address("192.0.2.61:5060")),
+    )
+    kit = probed.kit
+    kit.world.names[b"pair.example.net"] = places
+    (asked,) = probed.ask()
+    again = (kit.answer(asked, first) if first else kit.advance(2.1))[-1]
+    assert ((asked.to, again.to), again.listener, probed.state(MISSES)) == (places, 1, 0)
+    assert again.message.branch != asked.message.branch
+    if second:
+        kit.answer(again, second)
+    kit.advance(40)
+    assert probed.state(MISSES) == misses
 
 
 def test_who_has_been_taken_out_meanwhile_is_not_asked_or_heard(tmp_path):

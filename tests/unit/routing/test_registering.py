@@ -25,6 +25,7 @@ OURS, OTHER = "<sip:us@192.0.2.100:5060>", "<sip:us@192.0.2.9>"
         ([f"Contact: {OURS};expires=99999999999"], 0),  # which is no time at all
         ([f"Contact: {OURS};expires=soon", "Expires: 90"], 90),
         ([f"Contact: {OURS}", "Expires: later"], 600),
+        ([f"Contact: {OURS[:-1]};expires=60", "Expires: 90"], 90),  # which nobody can read
         ([], 600),
     ],
 )
