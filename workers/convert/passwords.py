@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 from workers.convert.arguments import first
 from workers.convert.code import Code, quoted
@@ -19,7 +19,7 @@ from workers.convert.words import SAFETY
 ELSEWHERE: Final = "a password from elsewhere: write find_password(server, name, realm)"
 SETTLED: Final = 2  # passes after which it is known where passwords come from
 SPEC: Final = "password_spec of auth"
-HASHED: Final = ("1", "3", "17", "19")  # flags with 1 among them
+HASHED: Final = ("1", "3", "5", "7", "9")  # how flags with 1 among them end
 PLAIN: Final = "calculate_ha1 of auth"
 FINDS: Final = '''
 async def find_password(server: Server, name: bytes, realm: bytes) -> str | bytes | None:
@@ -31,13 +31,20 @@ async def find_password(server: Server, name: bytes, realm: bytes) -> str | byte
 '''
 
 
+class Origin(NamedTuple):
+    """The statement whose answer a variable holds, or one column of that."""
+
+    question: re.Match[str]
+    column: str = ""
+
+
 def own_password(scope: Scope, call: Call) -> Code:
     """`sql_query(...); pv_auth_check("$fd", "$dbr(r=>[0,0])", "0", "1")`."""
     if scope.number >= SETTLED and scope.row not in scope.passwords:
         return scope.missing(text_of(call), ELSEWHERE, SAFETY)  # and the log does not tell it
     is_spec = call.name in ("pv_www_authorize", "pv_proxy_authorize")
     password = scope.constants.get(SPEC, "") if is_spec else first(scope, call, 1)
-    is_hashed = PLAIN not in scope.constants if is_spec else first(scope, call, 2) in HASHED
+    is_hashed = PLAIN not in scope.constants if is_spec else first(scope, call, 2).endswith(HASHED)
     sides = "from|to" if scope.path.methods == {"REGISTER"} else "from"
     found = _function(scope, text_with_variables(scope, password).text, is_hashed, sides)
     if found and "=realm" in found and not re.fullmatch(r"\$[ft]d|", first(scope, call)):
@@ -57,17 +64,18 @@ _VALUE: Final = re.compile(r"(\w+)=([^,]+?)(?=, \w+=|$)")
 
 def _function(scope: Scope, password: str, is_hashed: bool, sides: str) -> str | None:
     """`find_password`, if the lines before have read this password for a name alone."""
-    question, values = None, {}
+    held: dict[str, Origin | None] = {}
     for node in scope.nodes:
         if isinstance(node, Line):
-            question = _ASKS.fullmatch(node.text) or question
             name, _, value = node.text.partition(" = ")
-            values[_plain(name)] = value
+            asks = _ASKS.fullmatch(node.text)
+            held[_plain(name)] = Origin(asks) if asks else _origin(value, held)
         elif " = " in flat([node]):  # it may have another password now
-            question = None
-    column = _column(values.get(_plain(password), password), values)
-    if column is None or question is None:
+            held = {}
+    origin = _origin(password, held)
+    if origin is None or not origin.column:
         return None
+    question, column = origin
     given = []
     for name, value in _VALUE.findall(question[2].removeprefix(", ")):
         ours = _whose(value, sides)
@@ -83,12 +91,11 @@ def _function(scope: Scope, password: str, is_hashed: bool, sides: str) -> str |
     return FINDS.format(said, f'b"0x%b" % {secret}' if is_hashed else secret)
 
 
-def _column(password: str, values: dict[str, str]) -> str | None:
-    """The column of the answer that a value comes from."""
-    found = re.fullmatch(r'\(?(.+)\.first\.get\("(\w+)"\) or b""\)?', password)
-    if not found or "answer" not in (found[1], values.get(_plain(found[1]))):
-        return None
-    return found[2]
+def _origin(value: str, held: dict[str, Origin | None]) -> Origin | None:
+    """Where a value comes from, by what the variables hold."""
+    found = re.fullmatch(r'\(?(.+)\.first\.get\("(\w+)"\) or b""\)?', value)
+    origin = held.get(_plain(found[1] if found else value))
+    return Origin(origin.question, found[2]) if origin and found else origin
 
 
 def _plain(text: str) -> str:
