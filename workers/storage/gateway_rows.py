@@ -248,7 +248,7 @@ def balanced(row: Row) -> tuple[Number, GatewayEntry]:
     return number_in(row, "group_id"), GatewayEntry(
         f"lb{row['id']}",
         uri_in(row, "dst_uri"),
-        calls=min(map(int, capacities)),
+        calls=min(whole(each, 0, "capacity") for each in capacities),
         attrs=words(row, "attrs"),
         description=words(row, "description"),
         number=int(row["id"]),

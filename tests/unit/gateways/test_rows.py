@@ -176,6 +176,7 @@ def test_a_load_balancer_row_carries_what_its_scarcest_resource_does() -> None:
         ("load_balancer", {"id": 7, "dst_uri": "sip:a", "resources": "pstn"}, "pstn"),
         ("load_balancer", {"id": 7, "dst_uri": "sip:a", "resources": ""}, "name no capacity"),
         ("load_balancer", {"id": 7, "dst_uri": "sip:a", "resources": "pstn=0"}, "pstn=0"),
+        ("load_balancer", {"id": 7, "dst_uri": "sip:a", "resources": f"a={1 << 31}"}, "2147483648"),
         *(
             ("dr_gateways", {**GATEWAY, "id": 7, "gwid": name}, "no name")
             for name in ("", "a\x07", "ü" * (GATEWAY_NAME_BYTES // 2 + 1))
