@@ -26,6 +26,10 @@ NOBODY = TransactionUser()
 Build = Callable[[str, bytes, bytes], bytes]
 
 
+def ignore(status: int) -> None:
+    """The report that nobody waits for."""
+
+
 class ClientRequest(TransactionUser):
     """One request; `report` is called with its final status, once (0: nobody can say).
 
@@ -155,4 +159,5 @@ class ClientRequest(TransactionUser):
         """Tell how it was answered."""
         if not self.finished:
             self.finished = True
-            self.report(status)
+            report, self.report = self.report, ignore  # who is told may keep us: no cycle stays
+            report(status)

@@ -10,7 +10,7 @@ from proxy.constants import SIP_PORT
 from proxy.errors import BadMessage
 from proxy.gateways import health
 from proxy.gateways.gateway import ACCOUNT, GatewayEntry
-from proxy.routing.client.client_request import UNANSWERED, ClientRequest
+from proxy.routing.client.client_request import UNANSWERED, ClientRequest, ignore
 from proxy.routing.logins import new_cnonce
 from proxy.routing.policy_faults import is_told
 from proxy.routing.worker_context import WorkerContext
@@ -101,7 +101,7 @@ class Registering:
         else:
             self.note(AUTHENTICATING_UNREGISTER if self.login.answers else UNREGISTERING)
         name = f"{self.wanted.call_id} {self.cseq}".encode()
-        request = Register(self.worker, "REGISTER", name, self.build, lambda status: None)
+        request = Register(self.worker, "REGISTER", name, self.build, ignore)
         request.registering = self
         request.places, request.turn = places, self.wanted.attempt - 1
         request.send_to(self.entry.uri.encode(), self.entry.socket.encode())

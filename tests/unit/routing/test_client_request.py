@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from dataclasses import replace
 from pathlib import Path
 
@@ -120,3 +121,17 @@ def test_who_ends_a_call_again_after_a_death_has_the_numbers_of_the_first_time()
     assert not plan_byes(record, EndReason.LIFETIME_TIMEOUT, 9)
     assert (leg, record.due) == (planned, 7)
     assert leg.flags == BYE_TO_CALLEE | BYE_TO_CALLER
+
+
+def test_whoever_has_been_told_is_let_go(tmp_path):
+    """He keeps his request, and workers run without a collector of cycles."""
+    asking = Asking(tmp_path, "OPTIONS")
+
+    def hear(status: int) -> None:
+        """Nothing but the request knows of this."""
+
+    asking.request.report, kept = hear, weakref.ref(hear)
+    del hear
+    asking.send_to()
+    asking.reply(200)
+    assert kept() is None
