@@ -28,7 +28,7 @@ def run(script: Path, folder: Path, names: list[str], program: str | None = None
     made = convert(script, defined)
     if not made.has_routes:
         raise SipherdError(_without_routes(script))
-    write(made, folder, script.stat().st_mode & 0o777)
+    write(made, folder)
     print("\n".join([f"{made.summary}.", *made.remarks]))
     decisions = [each for each in made.told if each.entry.verdict == DECIDE]
     if decisions:
@@ -51,7 +51,7 @@ def _definition(text: str) -> tuple[str, str]:
     return name, value
 
 
-def write(made: Made, folder: Path, mode: int) -> None:
+def write(made: Made, folder: Path) -> None:
     """Write the files of a conversion; what is there already may have been worked on."""
     folder.mkdir(parents=True, exist_ok=True)
     files = {name: folder / name for name in (*made.files, "test_routing.py")}
@@ -59,7 +59,7 @@ def write(made: Made, folder: Path, mode: int) -> None:
         if path.exists():
             raise SipherdError(f"{path} is there already: name another folder with -o")
     for name, text in made.files.items():
-        files[name].touch(mode)  # a database's password is as well hidden as it was
+        files[name].touch(made.mode)
         files[name].write_text(text, encoding="utf-8")
     tests = tests_of(folder, made.domain, made.files["routing.py"])
     files["test_routing.py"].write_text(tests, encoding="utf-8")

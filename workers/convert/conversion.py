@@ -29,6 +29,7 @@ class Made(NamedTuple):
     remarks: list[str]  # on no line in particular
     domain: str
     has_routes: bool
+    mode: int  # of the files: a database's password is as well hidden as it was
 
 
 def convert(script: Path, defined: dict[str, str]) -> Made:
@@ -83,7 +84,7 @@ def convert(script: Path, defined: dict[str, str]) -> Made:
     address = settings.listed("listen", "udp")[0].partition("=")[0]
     domain = (settings.listed("node", "domains") or [address.rpartition(":")[0]])[0]
     has_routes = any(block.kind == "route" and not block.name for block in parsed.blocks)
-    return Made(files, told, sum_of(told), remarks, domain, has_routes)
+    return Made(files, told, sum_of(told), remarks, domain, has_routes, read.mode | 0o600)
 
 
 ROUTE_REFUSED: Final = (

@@ -86,6 +86,7 @@ class Preprocessor:
         self.is_opensips = False
         self.replaced: set[str] = set()  # names that stand in no line any more
         self._in_comment = False  # behind a /* that an earlier line has left open
+        self.mode = 0o666  # the rights that all files give
         self._fixed = frozenset(defined)
         self.ran_m4 = uses_m4(script)
         self._read(script, 0)
@@ -95,6 +96,7 @@ class Preprocessor:
 
     def _read(self, path: Path, depth: int) -> None:
         lines = lines_of(path, self.root)
+        self.mode &= path.stat().st_mode
         if not depth:
             text = "\n".join(line.text for line in lines)
             self.is_opensips = bool(_OPENSIPS.search(text)) and not _KAMAILIO.search(text)

@@ -37,6 +37,14 @@ Then: sipherd check -c {folder}/sipherd.toml
     assert modes == {**hidden, "test_routing.py": "0o644"}
 
 
+def test_what_an_included_file_hides_stays_hidden_and_can_be_worked_on(tmp_path, capsys):
+    (tmp_path / "local.cfg").touch(0o400)
+    (tmp_path / "x.cfg").write_text('include_file "local.cfg"\n' + ROUTE.format("t_relay();"))
+    command.run(tmp_path / "x.cfg", tmp_path / "new", [])
+    assert (tmp_path / "new/sipherd.toml").stat().st_mode & 0o777 == 0o600
+    assert "for you to decide" not in capsys.readouterr().out
+
+
 def test_nothing_is_written_over(tmp_path):
     (tmp_path / "x.cfg").write_text(ROUTE.format("t_relay();"))
     (tmp_path / "test_routing.py").write_text("mine")
