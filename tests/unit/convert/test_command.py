@@ -9,6 +9,8 @@ import pytest
 from proxy.errors import SipherdError
 from tests.unit.convert.test_conversion import ROUTE, body, made_of
 from workers.convert import command, rehearsal
+from workers.convert.code import Code, quoted
+from workers.convert.layout import Fork, Line, Writer, wrapped
 from workers.convert.policy import HELPERS, IMPORTS
 from workers.convert.reading import MOST_BYTES
 from workers.convert.scope import TAKEN
@@ -55,7 +57,7 @@ def test_nothing_is_written_over(tmp_path):
 
 def test_names_may_have_values(tmp_path):
     text = ROUTE.format('$rd = "PLACE";\n$rU = NAME;\nt_relay();')
-    (tmp_path / "x.cfg").write_text('#!substdef "!PLACE!10.0.0.1!g"\n' + text)
+    (tmp_path / "x.cfg").write_text('#!substdef "!PLACE!10.0.0.1!g"\n#!define NAME "c"\n' + text)
     command.run(tmp_path / "x.cfg", tmp_path / "new", ["PLACE=10.0.0.2", "NAME='a=b'"])
     assert 'change_uri(host="10.0.0.2", user="a=b"' in (tmp_path / "new/routing.py").read_text()
 
@@ -64,7 +66,10 @@ def test_names_may_have_values(tmp_path):
     ("text", "said"),
     [
         (None, "x.cfg is no file: name opensips.cfg or kamailio.cfg"),
-        ("route[X] { exit; }\n", "x.cfg has no main route: name the file that includes it"),
+        (
+            "route[X] { exit; }\nonreply_route { exit; }\n",
+            "x.cfg has no main route: name the file that includes it",
+        ),
         (
             'loadmodule "app_python3.so"\n',
             'x.cfg:1: the routes are a program of their own: loadmodule "app_python3.so". '
@@ -147,6 +152,44 @@ def test_a_long_text_is_broken_at_blanks_or_where_the_line_is_full(tmp_path):
         assert all(pieces)
         assert max(map(len, lines)) <= 100
         assert " " not in said or all(each.endswith(" ") for each in pieces[:-1])
+
+
+@pytest.mark.parametrize("length", range(78, 99))
+def test_what_fits_into_a_line_stays_there(length):
+    word = "a" * length
+    writer = Writer({})
+    writer.body([Fork(Code(f"{word} or b"), [Line(f"{word}()", "note")], [])], 1)
+    head, noted = f"    if {word} or b:", f"        {word}()  # note"
+    assert (writer.out[0] == head) == (len(head) <= 100)
+    assert (writer.out[-1] == noted) == (len(noted) <= 100)
+    assert length > 90 or writer.out[-1] in (noted, noted.removesuffix("  # note"))
+
+
+@pytest.mark.parametrize("text", ["ö".encode() * 40, b"a" + "ö".encode() * 40, b"'\")" * 30])
+def test_a_long_call_is_opened_and_says_the_same(text):
+    lines = wrapped(f"max({quoted(text)}, b'')" if b")" in text else f"bytes({quoted(text)})", 0)
+    assert len(lines) > 2
+    assert eval("\n".join(lines)) == text
+
+
+def test_a_policy_is_laid_out_as_linters_want(tmp_path):
+    long = "LONG" * 18
+    main = f'if ($Ts > 1 && $rU =~ "^a+$") $ru = $fu; route({long});'
+    more = f"route[{long}] {{ if ($sp == 1) exit; $rU = $(fU{{s.md5}}); t_relay(); }}"
+    text = made_of(tmp_path, ROUTE.format(main) + more).files["routing.py"]
+    assert f"def {long.lower()}(\n    request: Request,\n" in text
+    assert "\nimport hashlib\nimport re\nimport time\n\nfrom proxy" in text
+    assert "import parse_uri, uri_with\n" in text
+
+
+@pytest.mark.parametrize(
+    ("head", "domain"),
+    [("listen=10.0.0.1 as 203.0.113.1", "10.0.0.1"), ('alias="a.example b.example"', "a.example")],
+)
+def test_the_tests_of_a_policy_call_its_first_domain_or_address(tmp_path, head, domain):
+    made = made_of(tmp_path, f"{head}\n{ROUTE.format('exit;')}")
+    assert made.domain == domain
+    assert not made.files["convert.txt"].startswith("\n")
 
 
 def test_the_tests_of_a_policy_have_gateways_like_those_of_its_tables(tmp_path):

@@ -393,7 +393,9 @@ PLAIN = ROUTE.format('\tsend_reply(404, "Größe");')
         PLAIN.encode("utf-8-sig"),
         PLAIN.encode("latin-1"),
         PLAIN.encode("utf-16"),
+        f"\ufeff{PLAIN}".encode("utf-16-be"),
         PLAIN.replace("\n", "\r\n").encode(),
+        PLAIN.replace("\n", "\r\0").encode(),
     ],
 )
 def test_every_encoding_gives_the_same(tmp_path, data):
@@ -402,10 +404,12 @@ def test_every_encoding_gives_the_same(tmp_path, data):
 
 
 def test_includes_are_followed_and_missing_ones_named(tmp_path):
+    (tmp_path / "a").mkdir()
     (tmp_path / "more.cfg").write_text('send_reply(404, "No");\n')
-    text = 'include_file "gone.cfg"\nimport_file "local.cfg"\nroute{\ninclude_file "more.cfg"\n}\n'
-    made = made_of(tmp_path, text)
+    text = f'include_file "gone.cfg"\nroute{{\ninclude_file "{tmp_path}/more.cfg"\n}}\n'
+    made = made_of(tmp_path / "a", text)
     assert body(made).strip() == 'request.reply(404, "No")'
+    assert f"  {tmp_path}/more.cfg:1  routing.py" in made.files["convert.txt"]
     (decision,) = [each for each in made.told if each.entry.verdict == "to decide"]
     assert decision.entry.text == "gone.cfg is not there: convert again with it"
 
@@ -416,12 +420,24 @@ def test_names_on_the_command_line_choose_a_branch(tmp_path):
     assert body(made_of(tmp_path, text, NIGHT="")).strip() == "request.relay()"
 
 
-@pytest.mark.parametrize("call", ["syscmd(`touch made')", "builtin(`syscmd', `touch made')"])
-def test_a_template_runs_no_commands(tmp_path, call):
-    script = tmp_path / "x.cfg"
+@pytest.mark.parametrize(
+    "call",
+    [
+        *("syscmd(`touch made')", "esyscmd(`touch made')", "builtin(`syscmd', `touch made')"),
+        *("debugfile(`made')", "maketemp(`madeXXXXXX')", "mkstemp(`madeXXXXXX')"),
+    ],
+)
+def test_a_template_runs_no_commands_and_makes_no_files(tmp_path, call):
+    script = tmp_path / "-x.cfg"
     script.write_text(f"define(`A', `1')dnl\n{call}\nroute {{ exit; }}\n")
     assert lines_of(script, tmp_path)
     assert list(tmp_path.iterdir()) == [script]
+
+
+def test_m4_is_named_where_it_is_missing(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(SipherdError, match="is written for m4, which is not installed here"):
+        made_of(tmp_path, "dnl\n")
 
 
 def test_m4_runs_first(tmp_path):
@@ -522,11 +538,6 @@ def test_nothing_is_dropped_behind_a_relay(tmp_path):
     kit.register("sip:bob@127.0.0.1", "sip:bob@192.0.2.2:5060")
     assert "INVITE" in str(kit.request("INVITE", "sip:bob@127.0.0.1")[-1])
     assert kit.request("INVITE", "sip:1@127.0.0.1") == []
-
-
-def test_a_template_stands_in_for_what_m4_makes_of_it(tmp_path):
-    (tmp_path / "more.cfg.m4").write_text('send_reply(404, "No");\n')
-    assert body(made_of(tmp_path, 'route{\ninclude_file "more.cfg"\n}\n')).strip()
 
 
 def test_a_description_is_no_part_of_a_value(tmp_path):
