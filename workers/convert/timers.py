@@ -57,6 +57,7 @@ def functions(
 ) -> Iterator[str]:
     """`@every(60)` for each route that needs no message; the others stay to be decided."""
     others = [each for each in blocks if (each.kind, each.name) != ("route", "")]
+    taken = {each for key, each in main.names.items() if "{}[{}]".format(*key) in main.found}
     for block, seconds, settings in found:
         alone = replace(block, kind="route", name="")
         own, said = translated([alone, *others], lines, defined, dict(main.constants))
@@ -67,8 +68,10 @@ def functions(
             continue
         body = body.replace('"""The main route."""', f'"""{block.kind}[{block.name}]."""')
         name = re.sub(r"\W+", "_", block.name).strip("_").lower()
-        taken = {each for key, each in main.names.items() if "{}[{}]".format(*key) in main.found}
         name = f"timer_{name}" if name in TAKEN | taken or not name.isidentifier() else name
+        while name in taken:
+            name += "_"
+        taken.add(name)
         main.constants |= own.constants
         for each in settings:
             account.cover(each.first, each.last, f"routing.py, {name}", CARRIED)
