@@ -85,6 +85,8 @@ def branch_routes(scope: Scope) -> None:
                 scope.line(_text_of_call(scope, route, "branch_route", name), "for each branch")
         made, scope.nodes = scope.nodes, outer
         if set(lines_in(made)) == {ANCHOR}:  # which concerns new calls alone
+            if NEW_CALL in keys and any(not fact.branch for fact in coming[NEW_CALL]):
+                scope.remark(f"calls without branch_route[{name}] are anchored too", CALLS)
             scope.nodes += [each for each in made if ANCHOR not in lines_in(scope.nodes)]
             continue
         if any(fact.branch != name for key in keys for fact in coming[key]):

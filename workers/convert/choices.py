@@ -40,6 +40,7 @@ from workers.convert.words import CALLS, COMFORT
 DONE_BEFORE: Final = frozenset(["topology_hiding", "record_route", "b2b_init_request"])
 RESULTS: Final = ("$rc", "$retcode", "$?", "retcode")
 ANSWERS_503: Final = "where no gateway is free, relay_to() answers 503"
+GOES_ON: Final = "where no gateway is free the script goes on without one; relay_to() answers 503"
 TOO_EARLY: Final = "what is done for the gateway is done too where none is free: undo it there"
 NOT_ASKED: Final = "whether a gateway is free is asked only of what comes to the relay"
 _RELAY: Final = "way = await request.relay_to("

@@ -10,6 +10,7 @@ from workers.convert.assignments import as_result, assign
 from workers.convert.called_routes import ANCHOR, call_route
 from workers.convert.choices import (
     ANSWERS_503,
+    GOES_ON,
     Choice,
     remark_on,
     remark_on_order,
@@ -164,6 +165,7 @@ class Translator(Scope):
             self.number
             and not self.asked.get(key)
             and set(lines) <= {ANCHOR}
+            and (not lines or _always_anchors(nodes))
             and "exit" not in leaves(nodes)
             and self.returning == entered
             and not any(self.function.keeps.get(each, Kept()).kinds for each in DESTINATIONS)
@@ -293,6 +295,8 @@ class Translator(Scope):
             code = self.test(value)
             if is_asked:
                 remark_on(self, value)
+            elif isinstance(value, Call) and value.name in CHOICES and code == TRUE:
+                self.account.mark(self.row, self.last_row, CARRIED, GOES_ON)
             if code != FALSE:
                 self._go_on_unfound(value, before)
         if not is_asked and code.text.endswith(" is not None") and self._is_proof(value):
@@ -383,7 +387,8 @@ class Translator(Scope):
         doing = {line for line in lines_in([*then, *other]) if not is_log(line)}
         may_act = does_unknown(code.text) or any(ON_ITS_OWN in each.text for *_, each in asked)
         acts = may_act or not is_quiet(Code(re.sub(r"missing\(", "(", code.text)))
-        if then and other and doing == {ANCHOR} and not acts and goes_through([*then, *other]):
+        is_anchored = doing == {ANCHOR} and _always_anchors(then) and _always_anchors(other)
+        if is_anchored and not acts and goes_through([*then, *other]):
             then, other, code = [Line(ANCHOR)], [], TRUE  # with whatever flags
             self._forget(asked, read)
         if "missing(" in code.text and not may_act and only_logs([*then, *other]):
@@ -548,6 +553,8 @@ class Translator(Scope):
             path, self.path, function.unplaced = self.path, after_none.copy(), inner
             none_free = [*none_free, *from_relay(neat(self.block(below)))]
             self.path, function.unplaced, function.assigned = path, before, assigned
+        elif is_open and False in after_none.acted and (none_free or not refused):
+            self.remark(GOES_ON, CALLS)
         at = len(self.nodes)
         self.nodes += placed or made
         if found or not after_none:
@@ -770,6 +777,18 @@ def from_relay(nodes: Nodes) -> Nodes:
         if isinstance(node, Leave) or re.search(r"relay|gateways", flat([node])):
             return nodes[at:]
     return []
+
+
+def _always_anchors(nodes: Nodes) -> bool:
+    """Whether each new call that goes through these has its media anchored."""
+    for at, node in enumerate(nodes):
+        if isinstance(node, Line) and node.text == ANCHOR:
+            return True
+        if isinstance(node, Fork) and (leaves([node]) or ANCHOR in lines_in([node])):
+            return all(_always_anchors([*way, *nodes[at + 1 :]]) for way in (node.then, node.other))
+        if leaves([node]):
+            break
+    return False
 
 
 def _may_be_zero(value: Expression) -> bool:

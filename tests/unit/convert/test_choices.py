@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.convert.test_conversion import ROUTE, made_of
 from tests.unit.convert.test_same_effect import GATEWAY, call, kit_of
-from workers.convert.choices import NOT_ASKED, TOO_EARLY
+from workers.convert.choices import GOES_ON, NOT_ASKED, TOO_EARLY
 
 
 def test_an_answer_whose_status_is_a_variable_may_be_followed_by_another(tmp_path):
@@ -101,6 +101,8 @@ EARLY = [(TOO_EARLY, "calls")]
         (f'{CHOSEN} {{ strip(1); {RELAY} }} xlog("none"); {NONE}', []),
         (f'{CHOSEN} {{ xlog("one"); t_relay(); strip(1); exit; }} {ELSEWHERE}', []),
         (f"if (!ds_select_dst(1, 4)) ds_select_dst(2, 4); strip(1); {RELAY}", []),
+        (f"{CHOSEN} strip(1); {RELAY}", [(GOES_ON, "calls")]),
+        (f'if (!ds_select_dst(1, 4)) xlog("none"); {RELAY}', [(GOES_ON, "calls")]),
         (f"{CHOSEN} {{ if ($sp == 1) exit; {RELAY} }} {NONE}", [(NOT_ASKED, "comfort")]),
         (f"{CHOSEN} {{ if ($sp == 1) t_relay(); exit; }} {ELSEWHERE}", [(NOT_ASKED, "calls")]),
         (f"{CHOSEN} {{ if ($sp == 1) {{ {RELAY} }} {RELAY} }} {NONE}", []),
@@ -109,6 +111,11 @@ EARLY = [(TOO_EARLY, "calls")]
 def test_the_report_says_what_is_done_before_a_gateway_is_known_to_be_free(tmp_path, text, told):
     entries = (each.entry for each in made_of(tmp_path, ROUTE.format(text)).told)
     assert [(each.text, each.cost) for each in entries if each.verdict == "to decide"] == told
+
+
+def test_the_report_says_what_becomes_of_a_choice_that_nobody_asks_for(tmp_path):
+    made = made_of(tmp_path, ROUTE.format(f"ds_select_dst(1, 4);\n{RELAY}"))
+    assert made.files["convert.txt"].count(GOES_ON) == 1
 
 
 def test_a_route_that_a_failure_route_calls_may_answer(tmp_path):
