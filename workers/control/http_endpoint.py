@@ -180,12 +180,14 @@ class HttpEndpoint(ABC):
         source = _network(stream)
         self._penalties[source] += 1
         self.connections.unwanted(stream)
-        try:
-            await asyncio.sleep(PENALTY_S)
-        finally:
-            self._penalties[source] -= 1
-            if not self._penalties[source]:
-                del self._penalties[source]
+        # Not with the connection: he can end that by opening others.
+        asyncio.get_running_loop().call_later(PENALTY_S, self._forgive, source)
+        await asyncio.sleep(PENALTY_S)
+
+    def _forgive(self, source: int) -> None:
+        self._penalties[source] -= 1
+        if not self._penalties[source]:
+            del self._penalties[source]
 
 
 def _network(stream: Stream) -> int:

@@ -7,10 +7,12 @@ import base64
 import re
 import signal
 import socket
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
 
+from tests.unit.workers.conftest import is_readable
 from tests.unit.workers.test_health import ADDRESS, said_to
 from tests.unit.workers.test_live_settings import with_one
 from workers.control import http_endpoint
@@ -195,3 +197,31 @@ def test_a_button_leads_back_and_a_page_that_fails_says_so(child, monkeypatch):
     monkeypatch.setattr("workers.control.page.Page.render", lambda *_: signal.pause())
     monkeypatch.setattr("workers.control.forks.LONGEST_S", 0.0)
     assert asked(child, "GET /", {}) == (500, b"There is no page now: it took too long.\n")
+
+
+def test_a_guesser_waits_and_counts_even_if_he_loses_his_place(child, monkeypatch):
+    monkeypatch.setattr(http_endpoint, "PENALTY_S", 600.0)
+    monkeypatch.setattr(http_endpoint, "PENALTIES", 2)
+    monkeypatch.setattr(HttpCommands, "most", 2)
+    child.config = with_one(child.config, "control", "password", "night")
+    connections = HttpCommands(child, ADDRESS, None, None, None).connections
+    guess = b"POST /mi HTTP/1.1\r\nAuthorization: Basic x\r\n\r\n"
+
+    async def play(listener: socket.socket, clients: list[socket.socket]) -> None:
+        connections.listen(listener)
+        for client, words in zip(clients, (b"", guess, guess, guess), strict=True):
+            client.connect(listener.getsockname())
+            client.sendall(words)
+            for _ in range(9):
+                await asyncio.sleep(0)
+        assert not is_readable(clients[0]), "who has done nothing wrong keeps his place"
+        assert [each.recv(12, socket.MSG_DONTWAIT) for each in clients[1:]] == [
+            *(b"", b""),
+            b"HTTP/1.1 429",
+        ]
+
+    with ExitStack() as stack:
+        listener, *clients = (stack.enter_context(socket.socket(socket.AF_UNIX)) for _ in range(5))
+        listener.bind(str(child.config.node.runtime_dir / "door"))
+        listener.listen()
+        asyncio.run(play(listener, clients))
