@@ -52,8 +52,8 @@ class Sending:
         self.sender.finish(failed)
         if failed:
             return None
-        ((_, sockaddr, _, sent),) = self.mailbox.inbox.pop(10)
-        assert sent == data
+        ((listener, sockaddr, _, sent),) = self.mailbox.inbox.pop(10)
+        assert (listener, sent) == (STREAM_LISTENERS, data)
         return Address.from_sockaddr(sockaddr)
 
 
@@ -94,6 +94,12 @@ def test_somebody_is_called_by_a_process_that_is_there() -> None:
     for port in range(5060, 5070):
         sending.address = address_by(address_of(b"192.0.2.77", port), TCP)
         assert sending.goes_to(REQUEST) == sending.address
+    sending.sender.flows.tables[1].begin()
+    mailboxes = [sending.mailbox, Mailbox.open(1 << 16)]
+    streams: Any = SimpleNamespace(flows=sending.sender.flows, mailboxes=mailboxes)
+    called = [address_by(address_of(b"192.0.2.77", port), TCP) for port in range(5060, 5160)]
+    StreamSender(streams).take([(REQUEST, each, STREAM_LISTENERS, None) for each in called], [])
+    assert not any(each.inbox.empty for each in mailboxes), "two share the work"
 
 
 def test_an_answer_whose_process_is_gone_with_the_connection_leaves_by_another() -> None:
@@ -143,11 +149,12 @@ def test_what_nobody_sends_again_waits_for_a_ring_that_is_busy(way: str, monkeyp
         os.close(fd)
 
 
-def test_who_asked_hears_that_the_request_has_reached_nobody(tmp_path: Path) -> None:
+@pytest.mark.parametrize("method", ["INVITE", "BYE"])
+def test_who_asked_hears_that_the_request_has_reached_nobody(tmp_path: Path, method: str) -> None:
     world, caller = World(tmp_path), Caller()
     request = REQUEST.replace(b"Content-Length", b"Max-Forwards: 70\r\nContent-Length")
-    layer = world.worker.layer
-    layer.send_request(b"z9hG4bK1", "INVITE", request, address_of(b"192.0.2.9", 5060), 0, caller, 0)
+    layer, request = world.worker.layer, request.replace(b"INVITE", method.encode())
+    layer.send_request(b"z9hG4bK1", method, request, address_of(b"192.0.2.9", 5060), 0, caller, 0)
     request_unsent(world.worker, request.replace(b"z9hG4bK1", b"z9hG4bK2"))
     assert caller.failures == 0
     request_unsent(world.worker, request)

@@ -236,6 +236,17 @@ def test_what_goes_elsewhere_or_is_banned_keeps_nothing_behind_it(ours, peers, d
     assert received(ours, dispatch, dispatch.inboxes) == ([b"REGISTER ours"], [before])
 
 
+def test_of_a_banned_flood_only_a_few_are_searched_for_an_emergency(peers, dispatch):
+    from workers.udp.datagrams import stops
+
+    sources, searched = Sources.create(None, 64, unit=1_000, density=99, seed=7), []
+    sources.keep_out(source_of("127.0.0.1"), 9_000, 0)
+    columns = ids.FLOOD_STOPPED, ids.FLOOD_DISPLACED
+    guard = FloodGuard(sources, dispatch.counters, *columns, int, searched.append)
+    assert all(stops(guard, to(peers[0]).sockaddr, bytes(3_000)) for _ in range(9))
+    assert searched == [bytes(2_048)] * 4
+
+
 def test_a_backlog_spreads(ours, peers, dispatch, inboxes):
     register = of_the_other(b"REGISTER sip:a")
     for _ in range(4 * 64):
@@ -248,6 +259,15 @@ def test_a_backlog_spreads(ours, peers, dispatch, inboxes):
         (0, 64),
         (0, 0),
     ]
+
+
+def test_a_backlog_is_of_full_batches_in_a_row_however_small(ours, peers, dispatch, inboxes):
+    for count in (8, 8, 7, 8, 8, 8):
+        assert inboxes[1].empty
+        for _ in range(count):
+            peers[0].sendto(of_the_other(b"REGISTER sip:a"), port_of(ours))
+        ours.receive(dispatch, 0, 0, [], 8)
+    assert len(inboxes[1].pop(99)) == 8
 
 
 def test_what_needs_state_after_all_is_handed_over(ours, peers, dispatch, inboxes):
@@ -276,9 +296,10 @@ def test_how_long_the_oldest_has_waited(ours, peers, dispatch, inboxes):
     ours.receive(dispatch, time.time_ns(), HOUR_NS, batch)
     assert ours.waited_ns == 0
     before_ns = time.time_ns()
-    for number in range(3):
-        peers[0].sendto(b"REGISTER %d" % number, port_of(ours))
+    peers[0].sendto(b"REGISTER first", port_of(ours))
     after_ns = time.time_ns()
+    for number in range(2):
+        peers[0].sendto(b"REGISTER %d" % number, port_of(ours))
     later_ns = after_ns + 7_000_000_000
     assert ours.receive(dispatch, later_ns, HOUR_NS, batch) == 3
     assert later_ns - after_ns <= ours.waited_ns <= later_ns - before_ns

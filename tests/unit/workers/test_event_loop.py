@@ -14,14 +14,17 @@ import pytest
 
 from proxy.constants import TLS
 from proxy.limits import counters as ids
+from proxy.limits import measures
 from proxy.shm.changes import ChangeRing
 from proxy.shm.flood_guard import FloodGuard
 from proxy.shm.inbox import Inbox
+from proxy.shm.shards import Shards
 from proxy.shm.sources import Sources
 from proxy.sip.address import address_by, address_of
 from proxy.transaction.layer import Transaction, TransactionUser
 from proxy.transaction.timers import Timed
 from tests.scenarios.world import World
+from workers.udp.dispatch import Dispatch
 from workers.udp.event_loop import IDLE_SECONDS, EventLoop
 from workers.wakeups import Readers
 
@@ -51,12 +54,12 @@ def world(tmp_path: Path) -> World:
 
 @pytest.fixture
 def loop(world: World) -> EventLoop:
-    nothing: Any = None
     resolver: Any = Silent()
     wake_fd = os.eventfd(0, os.EFD_NONBLOCK)
     inbox = Inbox.create(size=4096)
     readers = Readers(ChangeRing.create(None, 64), [])
-    return EventLoop(world.core, [], nothing, inbox, wake_fd, readers, resolver)
+    dispatch = Dispatch(0, Shards.create(None, 1), [inbox], [wake_fd], world.counters)
+    return EventLoop(world.core, [], dispatch, inbox, wake_fd, readers, resolver)
 
 
 def test_what_fails_when_time_passes_costs_no_more(loop, world):
@@ -130,17 +133,20 @@ def test_only_sockets_with_something_in_them_are_read(loop):
     assert loop.rest(lambda timeout, most: [(loop.wake_fd, select.EPOLLIN)]) == []
     loop.take()
     assert (first.reads, second.reads) == (1, 2)
+    loop.take()
+    assert (first.reads, second.reads) == (2, 3), "who has not slept does not know"
+    assert loop.counters.get(ids.RECEIVED_DATAGRAMS) == 5
 
 
 def test_a_neighbours_datagrams_are_taken_in_when_epoll_tells_of_them(loop):
-    theirs: Any = Queued(1_000, 3)
-    fd = loop.wake_fd + 1
-    loop.neighbours = {fd: theirs}
+    fds = [loop.wake_fd + n for n in (1, 2, 3)]
+    loop.neighbours = {fds[0]: Queued(1_000, 3), fds[1]: Queued(1_000, 4)}
+    loop.by_descriptor = {fds[2]: Queued(1_000, 1)}
     loop.take()
-    assert loop.rest(lambda timeout, most: [(fd, select.EPOLLIN)]) == []
+    assert loop.rest(lambda timeout, most: [(fd, select.EPOLLIN) for fd in fds]) == []
     loop.take(), loop.take()
     columns = ids.NEIGHBOUR_DATAGRAMS, ids.RECEIVED_DATAGRAMS, ids.TURNS
-    assert [loop.counters.get(each) for each in columns] == [3, 3, 1]
+    assert [loop.counters.get(each) for each in columns] == [7, 8, 1]
 
 
 def test_a_successor_looks_at_when_its_predecessor_was_awake(loop, world):
@@ -278,7 +284,7 @@ def test_a_queue_that_stands_is_told_to_the_shedder(loop, world):
     assert not loop.take()
     assert (loop.waited_ns, loop.standing_ns) == (40_000_000, 0)
     assert not shedder.active
-    loop.reading.append(Queued(30_000_000))  # type: ignore[arg-type]
+    loop.reading += [Queued(30_000_000), Queued(20_000_000)]  # type: ignore[list-item]
     assert loop.take()
     assert (loop.waited_ns, loop.standing_ns) == (40_000_000, 30_000_000)
     assert shedder.active
@@ -292,8 +298,10 @@ def test_what_is_late_is_known_by_when_it_was_received(loop, world):
     assert shedder.active
     assert shedder.late
     loop.inbox.push(0, PEER.sockaddr, came_ns := time.time_ns() - 900_000_000, b"\r\n")
+    loop.inbox.push(0, PEER.sockaddr, came_ns + 200_000_000, b"\r\n")
     loop.reading.clear()
     loop.take()
+    assert loop.counters.get(ids.HANDED_IN) == 2
     assert 900_000_000 <= loop.waited_ns <= time.time_ns() - came_ns
     assert (shedder.late, loop.standing_ns) == (True, 0)
     for _ in range(BATCH):
@@ -305,6 +313,48 @@ def test_what_is_late_is_known_by_when_it_was_received(loop, world):
     assert loop.waited_ns == 0
     assert not shedder.active
     assert not shedder.late
+
+
+def test_what_a_message_takes_is_its_wait_and_the_turn(loop, monkeypatch):
+    now = [1_000.0]
+    monkeypatch.setattr(time, "monotonic", lambda: now[-1])
+    loop.reading.append(Queued(3_000_000, 1))  # type: ignore[arg-type]
+    loop.each_second.append(lambda: now.append(1_000.25))
+    loop.take()
+    taken = measures.TAKEN + measures.CLASSES.index("other request") * measures.HISTOGRAM
+    sums_us = [loop.counters.get(each + measures.STEPS) for each in (measures.WAITED, taken)]
+    assert sums_us == [3_000, 253_000]
+
+
+class Answered(Queued):
+    """A socket with so many answers to pings, and so many datagrams that others see to."""
+
+    pongs = 0
+
+    def receive(
+        self, dispatch: Any, now_ns: int, most_ns: int, batch: list[object], limit: int = BATCH
+    ) -> int:
+        dispatch.pongs += [200 << 32] * self.pongs
+        return self.pongs + self.count
+
+
+def test_answers_to_pings_gather_while_nothing_else_comes(loop, monkeypatch):
+    """But neither what is handed in nor a timer waits for their end."""
+    sock, now, naps, found = Answered(1_000, 0), [1_000.0], [], []
+    monkeypatch.setattr(time, "monotonic", lambda: now[-1])
+    monkeypatch.setattr(time, "sleep", naps.append)
+    loop.dispatch.pongs, loop.reading, loop.by_descriptor = [], [sock], {5: sock}
+    for sock.pongs, sock.count in ((0, 0), (2, 0), (0, 0), (3, 0), (2, 1), (BATCH, 0)):
+        more = loop.take()
+        loop.rest(lambda timeout, most: [(5, select.EPOLLIN)])
+        found.append((more, len(naps)))
+    assert found == [(False, 0), (False, 1), (False, 1), (False, 2), (False, 2), (True, 2)]
+    loop.core.worker.internal_messages[9] = (heard := []).append
+    loop.inbox.push(0xFFFF, b"", 0, b"\x09news")
+    loop.take()
+    loop.waits.append(heard.append), now.append(1_000.25)
+    loop.take()
+    assert heard == [b"news", 1_000.25]
 
 
 def test_nobody_sleeps_on_a_full_inbox(loop):

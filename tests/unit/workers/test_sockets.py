@@ -504,6 +504,22 @@ def test_filters_come_with_the_pressure_and_go_with_it(ours, shedder):
     ]
 
 
+def test_filters_follow_a_pressure_that_eases_and_count_for_all_sockets_that_are_read(ours):
+    sent, shedder = [request(b"REGISTER", number) for number in range(50)], SimpleNamespace()
+    shedder.salt, shedder.threshold, shedder.unread = SALT, lambda kind: 65_536, int
+    counters, reading = ProcessTable.create(None, 1, measures.COLUMNS).counters(0), []
+    early = SocketFilter(shedder, lambda: reading, counters, KeptLog())  # type: ignore[arg-type]
+    reading += [Counting(ours), Counting(ours)]
+    for now, shedder.silent in ((1.0, 1.0), (2.0, 0.5)):
+        early.follow(now)
+        for each in reading:
+            each.dropped += 3
+    assert passed(ours, sent) == [data for data in sent if draw(data, SALT) >> 16 >= 32_768]
+    reading.clear()  # others do
+    early.follow(3.0)
+    assert counters.get(SHED_UNREAD) == 6
+
+
 def test_no_descriptor_is_taken_away(ours, shedder):
     counters = ProcessTable.create(None, 1, measures.COLUMNS).counters(0)
     early = SocketFilter(shedder, lambda: [Counting(ours)], counters, KeptLog())  # type: ignore
@@ -534,7 +550,7 @@ def test_a_reload_has_room_made_as_the_file_says_and_gives_back_what_nobody_read
 
 def test_an_overload_is_said_once_when_it_begins_and_when_it_is_over(log, lines):
     counted: list[tuple[int, int]] = []
-    shedder: Any = SimpleNamespace(pressure=0.0, delay=0.25)
+    shedder: Any = SimpleNamespace(pressure=0.0, delay=0.2496)
     counters: Any = SimpleNamespace(add=lambda column, n: counted.append((column, n)))
     watch = OverloadWatch(shedder, counters, log)
     for shedder.pressure in (0.0, 0.4, 0.0, 0.6, *[0.0] * (CALM_S + 3)):
@@ -543,6 +559,10 @@ def test_an_overload_is_said_once_when_it_begins_and_when_it_is_over(log, lines)
     assert "overloaded delay_ms=250 turned_away=40%" in begun
     assert "overload is over seconds=3" in over
     assert counted == [(OVERLOADS, 1)]
+    for shedder.pressure in (0.4, *[0.0] * CALM_S):
+        assert "overload is over seconds=1" not in lines[-1]
+        watch.look()
+    assert "overload is over seconds=1" in lines[-1]
 
 
 def test_a_phone_that_has_gone_without_a_word_is_noticed():

@@ -65,6 +65,8 @@ def test_what_was_received_and_sent_is_copied_in_its_order(child):
     assert times[:2] == [MOMENT_NS, MOMENT_NS + 1_000]
     tap.received([(0, phone, times[2] - 500, BYE)])  # an answer that was here before it was asked
     assert ring.pop(1)[0][2] == times[2] + 1_000
+    tap.received([(0, phone, times[2] - 10**9, BYE)])  # by a clock that was set back
+    assert ring.pop(1)[0][2] == times[2] - 10**9
 
 
 def test_what_no_trace_wants_hides_nothing_behind_it(child):
@@ -83,7 +85,9 @@ def test_a_full_ring_costs_copies_and_no_time(child):
     tap = tap_of(child, Inbox.create(None, 4_096))
     tap.received([(0, PHONE.sockaddr, MOMENT_NS, BYE * 20)] * 10)
     dropped = tap.counters.get(TRACE_DROPS)
-    assert 0 < dropped < 10
+    assert 0 < dropped == 10 - len(tap.ring.pop(10)) < 10
+    tap.received([(0, PHONE.sockaddr, MOMENT_NS, BYE * 20)] * 10)
+    dropped = tap.counters.get(TRACE_DROPS)
     tap.sent([(BYE * 20, PHONE, 0, None)] * 10)
     assert tap.counters.get(TRACE_DROPS) == dropped + 10
 

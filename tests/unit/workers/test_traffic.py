@@ -18,6 +18,7 @@ from proxy.transaction.layer import TransactionLayer, TransactionUser
 from proxy.transaction.states import Tally
 from proxy.transaction.timers import TimerConfig
 from tests.unit.dialog.calling import invite
+from workers.udp.datagrams import DatagramSocket
 from workers.udp.resolver import Resolver
 from workers.udp.tallies import COUNTERS, LAYER, Tallies
 from workers.udp.traffic import Traffic, code_of, method_of, step_of
@@ -43,11 +44,17 @@ def test_anything_else_is_other(data):
     assert measures.METHODS[method_of(data)] == "other"
 
 
+def test_a_method_that_differs_in_one_of_its_first_letters_is_other():
+    for data in (b"XYE sip:a@b SIP", b"BXE sip:a@b SIP", b"BYX sip:a@b SIP", b"BYEX sip:a@b SIP"):
+        assert measures.METHODS[method_of(data)] == "other"
+
+
 def test_status_codes():
     assert code_of(b"SIP/2.0 200 OK\r\n") == 200
     assert code_of(b"SIP/2.0 699 X\r\n") == 699
     for data in (b"SIP/2.0 200", b"SIP/2.0 700 X", b"SIP/2.0 099 X", b"SUBSCRIBE sip:aaa", b""):
         assert code_of(data) == 0
+    assert code_of(b"SIP-2.0 200 OK") == code_of(b"SIP/2.0x200 OK") == 0
     assert code_of(b"SIP/2.0 \xff\x00\xff    ") == 0
 
 
@@ -140,10 +147,7 @@ def test_drops_are_counted_on_where_the_kernel_begins_anew(counters):
     assert found == [14, 21, 2**30 + 25]
 
 
-@pytest.mark.compiled
 def test_drops_of_the_kernel_are_those_of_the_socket(child):
-    from workers.udp.datagrams import DatagramSocket
-
     with (
         socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as ours,
         socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as theirs,
