@@ -214,7 +214,7 @@ def test_addresses_and_the_dialplan_hold_for_all_and_one_worker_tells_the_mistak
     bad = [b"4", b"nowhere", b"32", b"0", b"any", None, None]
     rule = [b"3", None, b"0", b"110", None, None, b"112", None, None, None]
     page, place = tables.list_in(DIALPLAN)
-    page.publish(place, [rule])
+    page.publish(place, [rule, [b"x", *rule[1:]]])
     for rows in ([good, bad], [good, bad], [good]):
         tables.lists.publish(ADDRESSES, rows)
         for each in workers:
@@ -222,7 +222,8 @@ def test_addresses_and_the_dialplan_hold_for_all_and_one_worker_tells_the_mistak
             assert each.world.worker.addresses.group_of("192.0.2.9", 5060) == 4
             assert each.world.worker.toolbox.dialplan.translate("110", 3).number == b"112"
             assert each.lists.seen[ADDRESSES] == tables.lists.generation(ADDRESSES)
-    assert sum("ignored" in line for line in lines) == 2, "the row, and how many they are"
+    assert sum("ignored" in line for line in lines) == 4, "the rows, and how many they are"
+    assert sum("row ignored table=dialplan" in line for line in lines) == 1
     assert sum("row ignored table=address" in line for line in lines) == 1
     long = SimpleNamespace(status=Status.ANSWERED, rows=[[b"x" * 5_000, None, b"0"]])
     workers[0].lists.loaded(DOMAINS, long)

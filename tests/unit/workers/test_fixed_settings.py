@@ -37,6 +37,7 @@ from workers.tables.dialogs import intervals_of
 from workers.tables.limits import declare_pipes, timing_of
 from workers.tables.shared_files import open_tables
 from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS, answers_of
+from workers.udp import authentication
 from workers.udp.authentication import nonces_of
 from workers.udp.process import homes_of, parking_of, resolver_of
 from workers.udp.revision import identity_of
@@ -321,6 +322,8 @@ def test_each_list_has_a_page_to_itself(child):
 def test_passwords_are_asked_for_by_them_from_the_start(config, child):
     nonces = nonces_of(child, config.auth)
     assert (nonces.lifetime_ms, nonces.binds_source) == (70_000, True)
+    child.config, child.listeners = Config(), [address(f"192.0.2.{n}:5060") for n in (5, 6)]
+    assert authentication.rules_of(child).default_realm == b"192.0.2.5"
 
 
 def test_no_two_workers_make_the_same_nonce(config, child):

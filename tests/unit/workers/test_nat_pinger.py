@@ -16,6 +16,7 @@ from tests.scenarios.world import World, address
 from tests.unit.workers.test_live_settings import with_one
 from workers.child import Child
 from workers.internal_messages import InternalMessage
+from workers.settings.registrar_rules import rules_of
 from workers.udp.nat_pinger import TOLD, NatPinger
 from workers.udp.revision import identity_of
 from workers.udp.tap import Tap
@@ -52,6 +53,7 @@ class Office:
             self.pinger.tick(self.world.now)
             found += self.world.collect()
         self.answers = [each.data.replace(b"OPTIONS", b"SIP/2.0 200 OK", 1) for each in found]
+        self.listeners = {each.listener for each in found}
         self.pongs = [pong_of(each) for each in self.answers]
         return len(found)
 
@@ -72,6 +74,18 @@ def test_it_pings_its_share_until_it_has_handed_over(office):
     places.order(0, WorkerCommand.GONE)
     places.announce()
     assert office.pinged() == 0
+
+
+def test_who_is_alone_in_a_later_place_pings_all_by_the_listeners_and_rules_of_now(office):
+    tables, worker, office.child.index = office.child.tables, office.world.worker, 1
+    tables.places.order(0, WorkerCommand.GONE)
+    tables.places.announce(), tables.shards.spread([1])
+    worker.identity = Identity([address("192.0.2.200:5060"), *office.world.listeners], ())
+    office.child.listeners = office.world.listeners
+    worker.registrar.rules = rules_of(office.child)
+    office.pinged()
+    assert (office.pinged(), office.listeners) == (PHONES, {1})
+    assert office.pinger.pings.editor.rules is worker.registrar.rules
 
 
 def test_an_answer_by_a_connection_is_no_reply_that_is_dropped(office):
@@ -98,6 +112,7 @@ def test_the_file_says_how_often(office, interval, rounds):
     office.child.tables.places.announce()
     office.pinged(60)
     assert office.pinged(60) == rounds * PHONES
+    assert (office.dispatch.pongs is None) == (interval == 0), "else nobody looks for answers"
 
 
 @pytest.mark.parametrize(("anycast", "named"), [(False, b""), (True, b";node=7")])
@@ -120,9 +135,9 @@ def test_an_answer_that_is_not_ours_is_told_to_the_others(office):
     assert office.world.count("core:rcv_replies") == 4
     codes = [office.world.counters.get(RECEIVED_CODE + code - FIRST_CODE) for code in (200, 481)]
     assert codes == [3, 1]
-    office.dispatch.pongs = list(range(1 << 20, (1 << 20) + TOLD + 9))
+    office.dispatch.pongs, office.child.index = list(range(1 << 20, (1 << 20) + TOLD + 9)), 1
     office.pinged(1)
-    told = [data[1:] for *_, data in office.child.tables.inbox(1).pop(9)]
+    told = [data[1:] for *_, data in office.child.tables.inbox(0).pop(9)]
     assert array("I", b"".join(told)).tolist() == list(range(1 << 20, (1 << 20) + TOLD + 9))
 
 

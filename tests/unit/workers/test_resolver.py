@@ -23,10 +23,17 @@ from pycares import Channel
 from loadtests.machine.ports import free_port
 from proxy.constants import TCP, UDP
 from proxy.errors import ConfigError
-from proxy.routing.next_hop.dns_cache import DnsCache
+from proxy.routing.next_hop.dns_cache import DnsAnswer, DnsCache, Naptr
 from proxy.routing.next_hop.locate import Located
 from tests.unit.workers.conftest import is_readable
-from workers.udp.resolver import Resolver, WatchedFile, make_answer, parse_nameservers, read_hosts
+from workers.udp.resolver import (
+    Resolver,
+    WatchedFile,
+    make_answer,
+    parse_nameservers,
+    read_hosts,
+    read_search,
+)
 
 NO_FILE = "/dev/null"
 
@@ -335,6 +342,25 @@ def test_what_is_known_of_a_name_holds_as_long_as_each_part_of_it():
         assert make_answer("A", found, None).ttl == wanted
 
 
+def test_a_naptr_record_is_taken_whole():
+    texts = {"flags": "s", "service": "sip+d2t", "regex": "!a!B!", "replacement": "_Sip.Example."}
+    found = make_answer("NAPTR", [SimpleNamespace(order=1, preference=2, ttl=7, **texts)], None)
+    assert found == DnsAnswer((Naptr(1, 2, b"S", b"SIP+D2T", b"!a!B!", b"_sip.example"),), 7)
+
+
+def test_a_search_list_is_bounded_and_nonsense_in_it_passed_over(tmp_path):
+    conf, names = tmp_path / "resolv.conf", tuple(b"d%d" % n for n in range(17))
+    assert read_search(str(conf)) == ((), 1)
+    conf.write_bytes(b"options ndots:x ndots:3\nsearch " + b" ".join(names))
+    assert read_search(str(conf)) == (names[:16], 3)
+
+
+def test_the_transport_that_a_target_names_is_the_one_of_its_addresses(make_loop, server):
+    loop, server.zone = make_loop(transports=(UDP, TCP)), {("h.example", "A"): ["192.0.2.1"]}
+    loop.resolve(b"h.example", 5060, b"tcp")
+    assert [target.transport for target in loop.found[0].targets] == [TCP]
+
+
 def test_a_search_ends_after_five_times_as_long_as_a_question(server, make_loop):
     """A late answer is for who has asked again since, and is remembered."""
     loop = make_loop(timeout=30.0, deadline=None)
@@ -437,6 +463,8 @@ def test_a_file_is_looked_at_once_a_second_and_each_change_is_told_once(tmp_path
         os.utime(file, (at_s, at_s))
         seen.append(watched.has_changed(now))
     assert seen == [True, False, True, False, True]
+    replace(file, "dd"), os.utime(file, (2, 2))
+    assert watched.has_changed(9.0), "another one, as long and as old"
 
 
 def test_other_name_servers_are_noticed_and_asked_what_is_open(
@@ -540,6 +568,7 @@ def test_nameservers(texts, expected):
         ("192.0.2.53:x",),
         ("192.0.2.53:99999",),
         ("ü",),
+        ("192.0.2.53:\u0665\u0663",),
         ("192.0.2.1", "192.0.2.2:5353"),
     ],
 )

@@ -140,13 +140,14 @@ def test_the_ack_of_a_refusal_goes_to_who_repeats_that(node):
 def test_who_has_the_call_gets_later_invites_and_their_acks(node):
     node.flow.run(["reply bob 200", "ack alice"])
     alice = node.flow.phones["alice"]
-    again = alice.in_dialog("INVITE")
+    first, again = str(alice.invite.cseq), alice.in_dialog("INVITE")
     assert node.gets(again) == 1
     assert node.gets(again.replace(b"INVITE", b"ACK")) == 1
     assert node.gets(again.replace(b"INVITE", b"CANCEL")) == 1
     assert node.gets(alice.in_dialog("BYE")) == 0
-    first = str(alice.invite.cseq)  # the callee has numbers of his own
-    assert node.gets(node.flow.phones["bob"].in_dialog("ACK", cseq=first)) == 1
+    bob = node.flow.phones["bob"]
+    assert node.gets(bob.in_dialog("ACK", cseq=first)) == 1, "he has numbers of his own"
+    assert node.gets(alice.in_dialog("INVITE", cseq=first)) == 1
 
 
 def test_a_cancel_waits_for_the_news_of_its_call(node):
@@ -177,6 +178,7 @@ def test_an_invite_within_a_call_waits_for_the_news_of_that(node):
     assert store.remove(call.key, call.stamp)
     assert node.gets(again.replace(b"INVITE", b"ACK")) == 0, "it says itself where it goes"
     assert node.gets(again.replace(TRACKED, b"")) == 0, "of such a call there is no news"
+    assert node.gets(again.replace(b";tag=" + parse(again).to_tag, b"")) == 0, "it begins a call"
     assert node.siblings.takes(0, PHONE, again)
     assert node.told() == 0
     store.write(call.key, 0, call.payload)
@@ -197,10 +199,13 @@ def test_what_is_within_a_hidden_call_waits_for_the_news_of_that(tmp_path, polic
     alice.enter_dialog(alice.final_response(), caller=True)
     request = alice.in_dialog(method, cseq=str(alice.invite.cseq))
     assert node.gets(request) == 0, "the answer is known"
-    assert node.gets(alice.register()) == 0
+    assert node.gets(alice.register()) == node.gets(b"BYE sip:a SIP/2.0\r\n\r\n") == 0
     shown = request.replace(request.split()[1], b"sip:bob@192.0.2.9").replace(b"tag=", b"tag=x")
     assert node.gets(shown) == 0, "this call is not hidden"
     assert store.remove(key, store.read(key)[1])
+    node.world.worker.hides = False
+    assert node.gets(request) == 0, "who hides no calls hears of none"
+    node.world.worker.hides = True
     assert node.siblings.takes(0, PHONE, request)
     assert node.told() == 0
     store.write(key, 0, call)
@@ -230,9 +235,8 @@ def test_a_node_that_follows_no_calls_sees_to_all_of_them(tmp_path):
 def test_an_invite_and_its_cancel_go_where_a_policy_waits(node):
     alice = node.flow.phones["alice"]
     invite = alice.request("INVITE", "sip:bob@example.com")
-    node.siblings.hear(b"\1\0" + invite)
-    assert node.gets(invite) == 1
-    assert node.gets(alice.cancel()) == 1
+    node.siblings.hear(b"\1\1" + invite)
+    assert node.gets(invite) == node.gets(alice.cancel()) == 257
     assert node.gets(alice.request("INVITE", "sip:bob@example.com")) == 0
 
 

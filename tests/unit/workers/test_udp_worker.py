@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import select
 import socket
 import time
@@ -20,6 +21,7 @@ import pytest
 from loadtests.nodes.servers import wait_for
 from loadtests.phones.wire import register
 from proxy.cluster.destinations import Destinations
+from proxy.constants import STREAM_LISTENERS, TCP
 from proxy.dialog.layout import LEG_LOST
 from proxy.errors import ConfigError
 from proxy.gateways.gateway import GatewayEntry
@@ -28,6 +30,7 @@ from proxy.limits.counters import INBOX_FULL, RECEIVED_DATAGRAMS, TURNS
 from proxy.routing.auth.user_questions import ALIAS, SUBSCRIBER, URIS
 from proxy.routing.client.registering import GatewayRegistration
 from proxy.routing.identity import Identity
+from proxy.routing.joints.resuming import resume
 from proxy.routing.kept_requests import Row
 from proxy.routing.questions.http_lookup import HttpQuestion
 from proxy.routing.questions.pending import Pending
@@ -35,7 +38,7 @@ from proxy.shm.changes import READERS
 from proxy.shm.cluster_page import ClusterPage
 from proxy.shm.gateway_table import DOWN
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase, WorkerTable
-from proxy.sip.address import Address
+from proxy.sip.address import Address, address_by
 from proxy.sip.digest_algorithms import MD5
 from proxy.sip.message import parse
 from proxy.sip.scanner import call_id_hash, hash_call_id
@@ -66,18 +69,23 @@ from workers.udp.inheritance import SWEEP_S, Inheritance
 from workers.udp.lifecycle import ACK_S, Lifecycle
 from workers.udp.media import EngineFollower, EngineSockets
 from workers.udp.neighbours import ALONE, GATHERED, SINGLE, Neighbours, helps
-from workers.udp.process import MOST_WAITING, UdpWorker, first_script, lookups_of, timed_work_of
+from workers.udp.process import (
+    MOST_WAITING,
+    UdpWorker,
+    first_script,
+    lookups_of,
+    resolver_of,
+    timed_work_of,
+)
+from workers.udp.revision import identity_of
 
 V4, V6 = Address.parse(b"127.0.0.1", 5060), Address.parse(b"::1", 5060)
 
 
-@pytest.mark.compiled
 @pytest.mark.parametrize(
     ("listeners", "asked"), [([V4], ["A"]), ([V6], ["AAAA"]), ([V6, V4, V4], ["A", "AAAA"])]
 )
 def test_the_resolver_asks_for_what_listeners_can_reach(listeners, asked, child):
-    from workers.udp.process import resolver_of
-
     server = DnsServer()
     settings = Settings.model_validate({"nameservers": [server.address], "timeout_seconds": 0.5})
     child.config = child.config.model_copy(update={"resolver": settings})
@@ -92,7 +100,6 @@ def test_the_resolver_asks_for_what_listeners_can_reach(listeners, asked, child)
     assert sorted(kind for _, kind in server.asked) == asked
 
 
-@pytest.mark.compiled
 def test_the_registrar_follows_its_settings(child):
     from workers.settings.registrar_rules import rules_of
 
@@ -115,7 +122,6 @@ def test_the_registrar_follows_its_settings(child):
     assert (rules.cseq_delay, rules.match_call_id, rules.node) == (3, True, 7)
 
 
-@pytest.mark.compiled
 def test_a_reload_takes_over_engines_and_names_though_the_gateways_stay(child, tmp_path_factory):
     teams = {"uri": "sip:192.0.2.50", "our_name": "sbc.example.com:5061", "enabled": False}
 
@@ -347,6 +353,13 @@ def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
         each.close()
 
 
+def wakes_only_one(poller: select.epoll, fd: int) -> bool:
+    """Whether a descriptor is watched so that of all who sleep for it the kernel wakes one."""
+    said = Path(f"/proc/self/fdinfo/{poller.fileno()}").read_text()
+    (events,) = re.findall(rf"tfd: +{fd} events: +(\w+)", said)
+    return bool(int(events, 16) & select.EPOLLEXCLUSIVE)
+
+
 def test_epoll_tells_of_a_neighbours_datagram_only_while_it_is_watched(pair):
     ours, theirs = pair
     counters = Counted()
@@ -362,6 +375,7 @@ def test_epoll_tells_of_a_neighbours_datagram_only_while_it_is_watched(pair):
         neighbours.attend(serves=True)
         assert [fd for fd, _ in poller.poll(0)] == [borrowed.fd]
         assert turn.neighbours == {borrowed.fd: borrowed}
+        assert wakes_only_one(poller, borrowed.fd)
         assert (borrowed.guard, borrowed.siblings) == ("guard", "siblings")
 
         counters |= {TURNS: 10, RECEIVED_DATAGRAMS: 1_000}
@@ -431,6 +445,7 @@ def test_who_takes_the_place_of_a_dead_worker_answers_what_waited_there(child, t
             counts.append(kept.table.count)
             core.worker.set_time(core.worker.now + SWEEP_S, core.worker.wall_ms)
         assert counts == [4, 3]
+        assert (heir.swept_at + SWEEP_S, heir._horizon()[0]) == (core.worker.now, 7)
 
 
 def test_a_worker_begins_with_what_a_dead_one_has_left_at_any_listener(child, tmp_path):
@@ -479,6 +494,7 @@ def test_a_phone_that_rang_for_a_dead_worker_rings_for_nobody(child, tmp_path):
         Inheritance(child, office.worker.loop.core, office.worker.kept).take()
         dialog = office.worker.worker.dialogs.of_invite(ann.invite, ann.invite.branch)
         assert [leg.flags & LEG_LOST for leg in dialog.record().callees] == [LEG_LOST]
+        assert office.worker.worker.calls.joints.resume.func is resume, "and transfers go on"
 
 
 def test_a_node_that_acts_for_more_goes_on_with_it_at_once(monkeypatch):
@@ -544,6 +560,21 @@ def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
         )
         assert office.worker.questions.number >> 16 == os.getpid(), "no predecessor's answers"
         assert worker.shedder.salt != first.shedder.salt, "what one refuses another may take"
+
+
+def test_a_worker_of_a_cluster_knows_other_sites_and_who_else_has_its_address(child, tmp_path):
+    cluster = {"bind": "tcp://127.0.0.1", "peers": {3: "tcp://127.0.0.3"}, "insecure": True}
+    cluster |= {"anycast": True, "homes": {"10.0.0.10": [7], "10.1.0.10": [3]}}
+    with office_with(child, tmp_path / "own", 2, cluster=cluster, tables={"kept": {}}) as office:
+        worker, sockets = office.worker.worker, office.worker.loop.sockets
+        assert (worker.homes.others, [*worker.toolbox.tables]) == ({3: b"10.1.0.10:5060"}, ["kept"])
+        assert [each.siblings.tell for each in sockets] == [worker.tell_nodes] * 2
+        assert wakes_only_one(office.worker.poller, sockets[1].fd)
+        by_tcp = address_by(V4, TCP)
+        child.listeners[1] = Address.parse(b"192.0.2.1", 5060)
+        listener = SimpleNamespace(advertised=by_tcp)
+        child.streams = SimpleNamespace(addresses=(by_tcp,), listeners=[listener])
+        assert identity_of(child).ways(V4) == 1 | 1 << STREAM_LISTENERS
 
 
 def test_a_web_servers_answer_finds_the_worker_and_the_question(child, tmp_path):
@@ -669,6 +700,9 @@ def test_gateways_and_engines_of_tables_are_used_a_second_after_they_are_publish
         assert (office.worker.gateways.is_complete, child.tables.gateways.loads) == (True, 0)
         assert [*worker.gateways.sources.by_name()] == ["a"]
         assert [*worker.media.engines.members] == ["192.0.2.7:2223"]
+        worker.media.silent.add("192.0.2.7:2223")
+        office.worker.gateways.look()
+        assert worker.media.silent, "of which the log does not tell each second"
         book.arena.close()
 
 
@@ -752,6 +786,7 @@ def test_a_worker_sleeps_for_longer_while_nobody_waits_for_its_clock(
     with office_with(child, tmp_path / "own", **settings) as office:
         office.worker.loop.take()
         assert office.worker.rest_s() > IDLE_SECONDS, "there is no phone to ping"
+        assert office.worker.loop.dispatch.pongs == ([] if settings["nat"]["ping"] else None)
         assert office.ask(), "a phone, which may be behind a NAT"
         worker, rests = office.worker.worker, [office.worker.rest_s()]
         worker.set_time(worker.now + 2.0, worker.wall_ms)

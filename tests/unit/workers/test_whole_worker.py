@@ -404,6 +404,18 @@ def test_of_two_listeners_who_has_handed_over_keeps_the_one_that_goes(child, lef
         assert [each.status for each in office.ask()] == [200]
 
 
+def test_it_answers_what_its_neighbour_has_not_woken_for(office):
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as theirs:
+        theirs.bind(("127.0.0.1", 0))
+        office.child.neighbours, own = [[theirs.fileno()]], office.phone.getsockname()[1]
+        worker = office.worker = UdpWorker(office.child)
+        office.order(WorkerCommand.SERVE)
+        worker.neighbours.attend(serves=True)
+        office.phone.sendto(register("u", own, domain="example.com"), theirs.getsockname())
+        worker.loop.rest(worker.poller.poll), worker.loop.take()
+    assert parse(office.phone.recv(4_096)).status == 200
+
+
 def test_what_a_predecessor_keeps_goes_back_to_it(child):
     tables, child.predecessors = child.tables, {1: (4,)}
     bell = child.inbox_eventfds[1] = os.eventfd(0, os.EFD_NONBLOCK)
