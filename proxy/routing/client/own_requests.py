@@ -42,7 +42,8 @@ DEAD = frozenset({408, 481})
 UNKNOWN = 481
 SUCCESS = 200
 SOON_S = 0.1
-CROSSED = frozenset({491, 500})  # RFC 3261 §14.2
+PENDING = 491
+CROSSED = frozenset({PENDING, 500})  # RFC 3261 §14.2
 AGAIN_S = 5
 CODE_OF_CANCELLED = 487
 PING_ENDS = {
@@ -188,7 +189,11 @@ class OwnRequests:
         headers = sdp = b""
         if method != "OPTIONS" and timer is not None:
             headers = b"Supported: timer\r\n" + timer.line(b"uac", b"uas")
-        if method == "INVITE" and not record.joined:  # else somebody else has said something since
+        # Of joined calls only those with sessions know what a side has heard since (`note_told`).
+        if method == "INVITE" and (timer is not None or not record.joined):
+            if record.joined and self.joints.is_being_moved(record.key):  # it would undo that
+                self._refreshed(record.key, ping.to_caller, lambda status: None, PENDING)
+                return
             sdp = leg.sdp if ping.to_caller else record.caller.sdp
         if method == "INVITE" and not sdp:  # it would ask for an offer that nobody wants
             method = "UPDATE" if headers else "OPTIONS"

@@ -263,6 +263,8 @@ class CallTracker:
             return
         if dialog.leg >= 0:
             self.refresh(relay, contact or target_of(message), branch.reached)
+            if get_u32(dialog.payload, AT_FLAGS) & JOINT:
+                self.joints.described(dialog, relay.message, message)
         if not get_u32(dialog.payload, AT_FLAGS) & DESCRIBED:
             return
         if dialog.from_caller:

@@ -13,12 +13,13 @@ from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.due import next_due
 from proxy.dialog.hidden import Hidden, is_between
-from proxy.dialog.joint import joint_in, later_field
+from proxy.dialog.joint import End, joint_in, later_field
 from proxy.dialog.layout import AT_FLAGS, TIMED
 from proxy.dialog.nat import sender_reached_at
 from proxy.dialog.route_set import target_of
 from proxy.dialog.session_timers import SessionTimer, timer_from, timers_in, timers_of, timers_text
 from proxy.errors import Refused
+from proxy.limits.bounds import DIALOG_SDP_BYTES
 from proxy.routing.hiding.shown import Changes, lines_of
 from proxy.shm.words import get_u32
 from proxy.sip.header_ids import (
@@ -163,4 +164,21 @@ def note(worker: Any, dialog: Dialog, sides: dict[bool, SessionTimer | None]) ->
         return True
 
     if any(sides.values()) or get_u32(dialog.payload, AT_FLAGS) & TIMED:
+        dialog.change(edit)
+
+
+def note_told(dialog: Dialog, end: End, text: bytes) -> None:
+    """Keep a description that a side has from us or from another call: a refresh repeats it.
+
+    It stands where that of its other side would (§7.4).
+    """
+    kept = text if len(text) <= DIALOG_SDP_BYTES else b""
+
+    def edit(record: DialogRecord) -> bool:
+        leg = record.callee(end.tag)
+        if leg is not None:
+            (leg if end.is_caller else record.caller).sdp = kept
+        return leg is not None
+
+    if text and is_between(dialog.payload):
         dialog.change(edit)

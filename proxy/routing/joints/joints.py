@@ -41,6 +41,7 @@ from proxy.routing.client.own_requests import Hear, OwnRequests, name_of, plan_b
 from proxy.routing.dialogs.cseq import renumber
 from proxy.routing.hiding.between import as_meant
 from proxy.routing.hiding.call_ids import call_id_meant
+from proxy.routing.hiding.timers import note_told
 from proxy.routing.joints.consulting import Question
 from proxy.routing.joints.moved_calls import MovedCalls, find_tag
 from proxy.routing.joints.own_side import is_ours
@@ -51,6 +52,7 @@ from proxy.routing.joints.transfer import Transfer, hung_up_by
 from proxy.routing.relay import Relay
 from proxy.routing.worker_context import WorkerContext
 from proxy.shm.words import get_u32
+from proxy.sip.description import description_of
 from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, TO
 from proxy.sip.message import Message, parse
 
@@ -247,6 +249,24 @@ class Joints(MovedCalls):
         if partner is not None:
             partner.from_caller = not partner.from_caller
             partner.refreshed(contact, reached, b"", b"")
+
+    def described(self, dialog: Dialog, request: Message, answer: Message) -> None:
+        """A request from the other call has its 2xx: either record keeps what its side has got."""
+        partner = self.partner(dialog)
+        if partner is not None:
+            for call, is_caller, message in (
+                (dialog, not dialog.from_caller, request),
+                (partner, not partner.from_caller, answer),
+            ):
+                end = End(call.key, call.did, find_tag(call), is_caller)
+                note_told(call, end, description_of(message))
+
+    def is_being_moved(self, key: bytes) -> bool:
+        """Whether a transfer in the other call has come to re-INVITEs for who is in this one."""
+        dialog = self.open(key)
+        partner = None if dialog is None else self.partner(dialog)
+        plan = None if partner is None else plan_in(partner.payload)
+        return plan is not None and plan.step in SETTLING
 
     # -- unasked ----------------------------------------------------------------------------------
 

@@ -18,6 +18,7 @@ from proxy.dialog.within import Content, request_within
 from proxy.errors import BadMessage
 from proxy.routing.client.own_requests import OwnRequests, way_now
 from proxy.routing.hiding.between import from_us
+from proxy.routing.hiding.timers import note_told
 from proxy.routing.joints.home import Home
 from proxy.routing.joints.messages import Acknowledgement
 from proxy.routing.joints.own_side import OwnSide
@@ -117,7 +118,8 @@ class MovedCalls:
         found, to_caller = self.found(end), end.is_caller
         if found is None:
             return None
-        _, record, leg = found
+        dialog, record, leg = found
+        note_told(dialog, end, body)
         if not to_caller and is_own_leg(record, leg):
             self.own_side.hear(record, leg, "ACK", number, body)
             return None

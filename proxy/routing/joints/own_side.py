@@ -15,12 +15,13 @@ from proxy.constants import BRANCH_COOKIE, OURSELVES
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.due import PLAN_S, lacks_ack
-from proxy.dialog.joint import Parked, is_there, mark, parked_in
+from proxy.dialog.joint import End, Parked, is_there, mark, parked_in
 from proxy.dialog.layout import LEG_TAG
 from proxy.dialog.profiles import PARKED
 from proxy.dialog.record import leg_string
 from proxy.registrar.lookup import target_for
 from proxy.routing.hiding.responses import concealed, revealed
+from proxy.routing.hiding.timers import note_told
 from proxy.routing.joints.messages import within
 from proxy.routing.media.anchoring import Anchoring, caller_of, is_anchored
 from proxy.routing.media.music import play, stop
@@ -107,7 +108,14 @@ class OwnSide:
 
         def reply(seen: Message) -> None:
             said = self.said(built, description_of(seen), ours, relay.listener)
-            passed(media, dialog, revealed(self.worker, said), respond)
+            passed(media, dialog, revealed(self.worker, said), tell)
+
+        def tell(said: Message) -> None:
+            respond(said)
+            is_caller, call = said.from_tag == caller_of(dialog), self.calls.open(dialog.key)
+            tag = said.to_tag if is_caller else said.from_tag
+            if call is not None:
+                note_told(call, End(call.key, call.did, tag, is_caller), description_of(said))
 
         passed(media, dialog, request.message, reply)
 

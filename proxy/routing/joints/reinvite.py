@@ -14,7 +14,7 @@ from proxy.dialog.route_set import target_of
 from proxy.dialog.within import Content
 from proxy.errors import BadMessage
 from proxy.routing.client.own_requests import CROSSED
-from proxy.routing.hiding.timers import own_answered, own_lines
+from proxy.routing.hiding.timers import note_told, own_answered, own_lines
 from proxy.routing.joints.messages import PAUSE_S, Acknowledgement, within
 from proxy.routing.joints.referral import side_of
 from proxy.routing.joints.streams import address_at, seen_by_engine
@@ -46,6 +46,7 @@ class Reinvite(Timed):
         self.then = then
         self.cseq = 0
         self.rounds = 0
+        self.sent = b""  # the offer as it has left the engine
         self.reply: Message | None = None
         self.acknowledgement: Acknowledgement | None = None
 
@@ -65,7 +66,8 @@ class Reinvite(Timed):
         dialog, record, leg = found
 
         def send(message: Message) -> None:
-            content = Content(own_lines(record, self.end.is_caller), description_of(message))
+            self.sent = description_of(message)
+            content = Content(own_lines(record, self.end.is_caller), self.sent)
             what = ("INVITE", self.cseq, self.report, content)
             self.transfer.own.send(record, leg, self.end.is_caller, *what, None, self.hear)
 
@@ -95,7 +97,7 @@ class Reinvite(Timed):
             self.transfer.note(**{self.number: self.cseq})
         waits = not self.offer and self.said != b""
         joints = self.transfer.joints
-        has_moved = is_new and note_answer(joints, self.end, response)
+        has_moved = is_new and note_answer(joints, self.end, response, self.sent)
         if has_moved and not waits:  # the ACK that is ready goes astray
             self.acknowledgement = joints.acknowledgement(self.end, response.cseq, b"")
         if self.acknowledgement is not None:
@@ -151,12 +153,13 @@ class Refresh:
         return self.acknowledgement is not None
 
 
-def note_answer(joints: MovedCalls, end: End, response: Message) -> bool:
-    """Keep what a side says of its session and its place in a 2xx; whether it has moved."""
+def note_answer(joints: MovedCalls, end: End, response: Message, offer: bytes = b"") -> bool:
+    """Keep what a 2xx says of a side's session and place, and what it takes; whether it moves."""
     dialog = joints.open(end.key) if response.status < 300 else None
     if dialog is None or not dialog.is_live:
         return False
     own_answered(joints.worker, dialog, end.is_caller, response)
+    note_told(dialog, end, offer)
     return dialog.change(partial(retarget, end=end, contact=target_of(response)))
 
 

@@ -1,11 +1,14 @@
-"""Session timers (RFC 4028) while the new party of a transfer rings for minutes."""
+"""Session timers (RFC 4028) while the new party of a transfer rings for minutes, and after it."""
 
 import pytest
 
+from proxy.routing.media.wanted import anchor
 from tests.scenarios import policies
 from tests.unit.routing.joints.test_lamps import SDP
 from tests.unit.routing.joints.test_mixtures import SAID, Mixture, elsewhere
+from tests.unit.routing.joints.test_resuming import Telling
 from tests.unit.routing.media.fake_engine import Engines
+from tests.unit.subscriptions.office import Office
 
 TIMER = "Supported: timer|Session-Expires: 90;refresher=uas"
 
@@ -29,6 +32,12 @@ class Timed(Mixture):
         self.send(carrier, carrier.request("INVITE", second.aor, headers=lines, body=said))
         self.send(second, second.reply(200, "INVITE", headers=lines, body=SAID["102"]))
         self.send(carrier, carrier.ack(carrier.final_response()))
+
+    def accept(self, name: str, said: str) -> None:
+        """Answer an INVITE, and leave the refreshes to us."""
+        phone, lines = self.phones[name], f"{SDP}|Session-Expires: 90;refresher=uac"
+        self.answered.add((phone.last("INVITE").branch, "INVITE"))
+        self.send(phone, phone.reply(200, "INVITE", headers=lines, body=said))
 
     def asked_after(self, seconds: float) -> list[str]:
         """What the carrier gets once so much time has passed."""
@@ -116,3 +125,76 @@ def test_the_next_worker_repeats_the_invite_whatever_was_said_since(tmp_path):
     office.world.start_worker()
     office.look()
     assert {one.body for one in office.third.received if one.is_request} == {called.body}
+
+
+def refreshes(office: Timed, *names: str) -> None:
+    """At half time each gets a re-INVITE with what he has heard last."""
+    phones = [office.phones[name] for name in names]
+    heard = [[each.body for each in phone.received if each.body][-1] for phone in phones]
+    assert office.asked_after(45) == ["INVITE"]
+    for name, phone, text in zip(names, phones, heard, strict=True):
+        assert (office.wanted(name), phone.last("INVITE").body) == (["INVITE"], text)
+        office.accept(name, SAID[name])
+
+
+def joined(folder, renegotiate: bool = False, has_engine: bool = False) -> Timed:
+    """The carrier talks to 103, who knows no UPDATE either."""
+
+    async def policy(request) -> None:
+        if request.method == "REFER":
+            request = await request.transfer(renegotiate=renegotiate)
+            request.stand_between()
+        if has_engine and not request.in_dialog:
+            assert anchor(request)
+        await policies.relay_all(request)
+
+    office = Timed(folder, policy, has_engine)
+    office.accept("103", SAID["103"])
+    while able := [name for name in office.phones if name != "moh" and office.wanted(name)]:
+        office.react(able[0]), office.turn()
+    return office
+
+
+@pytest.mark.parametrize("has_engine", [False, True])
+@pytest.mark.parametrize("renegotiate", [False, True])
+def test_who_is_joined_and_knows_no_update_is_told_what_he_has_heard_last(
+    tmp_path, renegotiate, has_engine
+):
+    office = joined(tmp_path, renegotiate, has_engine)
+    refreshes(office, "carrier", "103")
+    offer = office.carrier.in_dialog("INVITE", headers=f"{SDP}|{TIMER}", body=elsewhere("carrier"))
+    office.send(office.carrier, offer)
+    office.accept("103", elsewhere("103"))
+    office.send(office.carrier, office.carrier.ack(office.carrier.final_response()))
+    refreshes(office, "carrier", "103")
+
+
+def test_no_refresh_undoes_the_next_transfer(tmp_path):
+    office = joined(tmp_path)
+    assert office.asked_after(42) == []
+    office.send(
+        office.third, office.third.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>")
+    )
+    office.turn(), office.react("101")
+    offer = office.carrier.last("INVITE")
+    office.asked_after(3)
+    assert office.carrier.last("INVITE").data == offer.data
+
+
+def test_who_is_parked_and_knows_no_update_is_told_what_he_has_heard_last(tmp_path):
+    async def policy(request) -> None:
+        if not request.in_dialog:
+            request.stand_between()
+        await policies.parks(request)
+
+    office = Office(tmp_path, "101", policy=policies.with_registrar(policy))
+    Office.last, phone = None, office.phones["101"]
+    lines = f"{SDP}|{TIMER}"
+    office.send(
+        phone, phone.request("INVITE", "sip:701@example.com", headers=lines, body=SAID["101"])
+    )
+    answer = phone.final_response()
+    office.send(phone, phone.ack(answer))
+    office.world.wait(45), Telling(office.world.joints).sweep()
+    (refresh,) = [each.message for each in office.world.collect()]
+    assert (refresh.method, refresh.body) == ("INVITE", answer.body)
