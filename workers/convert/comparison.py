@@ -69,13 +69,12 @@ def compare(script: Path, defined: dict[str, str], program: str) -> bool:
         }
         (folder / "plan.json").write_text(json.dumps(plan))
         stage = [sys.executable, "-m", "workers.convert.stage", str(folder / "plan.json")]
-        ran = subprocess.run(
-            [*ALONE, *stage],
-            capture_output=True,
-            text=True,
-            timeout=SECONDS,
-            check=False,
-        )
+        try:
+            ran = subprocess.run(
+                [*ALONE, *stage], capture_output=True, text=True, timeout=SECONDS, check=False
+            )
+        except subprocess.TimeoutExpired:
+            raise SipherdError(f"the comparison has not ended within {SECONDS} s") from None
         if ran.returncode:
             raise SipherdError(f"the comparison has failed: {ran.stderr.strip()[-500:]}")
         told = json.loads((folder / "told.json").read_text())
@@ -122,7 +121,10 @@ def _example(pattern: str) -> str:
     text = re.sub(r"\[\^?(.)[^\]]*\]", r"\1", text).replace("\\d", "1").replace(".", "1")
     text = re.sub(r"(.)\{(\d+)[^}]*\}", lambda found: found[1] * int(found[2]), text)
     text = re.sub(r"[*?()]", "", text).replace("1+", "1")
-    return text if re.fullmatch(r"[\w+#-]+", text) and re.search(pattern, text) else ""
+    try:
+        return text if re.fullmatch(r"[\w+#-]+", text) and re.search(pattern, text) else ""
+    except re.error:  # such as `^+49`
+        return ""
 
 
 def _old(folder: Path, read: Preprocessor, plan: dict[str, Any], program: str) -> list[str]:

@@ -89,6 +89,7 @@ def test_phones_play_what_was_read(tmp_path, request):
         ("^(1(2|3))4", "124"),
         ("^5{2,4}#", "55#"),
         ("^[*]1", ""),
+        ("^+49", ""),
     ],
 )
 def test_a_number_for_a_pattern(pattern, number):
