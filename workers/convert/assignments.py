@@ -115,14 +115,19 @@ def give(scope: Scope, target: str, code: Code) -> None:
 def found_by(scope: Scope, question: str, given: dict[str, Code]) -> Code:
     """A question, and what it has found, as `found`, in the variables that a call names."""
     scope.line(f"found = {question}")
+    give_if(scope, "found", given)
+    return Code("found", BOOL)
+
+
+def give_if(scope: Scope, test: str, given: dict[str, Code]) -> None:
+    """Put values into variables where something is so; elsewhere they keep theirs."""
     outer, scope.nodes = scope.nodes, []
     assigned = set(scope.function.assigned)
     for target, code in given.items():
         give(scope, target, code)
     made, scope.nodes, scope.function.assigned = scope.nodes, outer, assigned
     if made:
-        scope.nodes.append(Fork(Code("found"), made, []))
-    return Code("found", BOOL)
+        scope.nodes.append(Fork(Code(test), made, []))
 
 
 def _of_unset(scope: Scope, named: Named, source: Named, code: Code) -> Code:
@@ -291,8 +296,8 @@ def _timeout(scope: Scope, named: Named, code: Code) -> None:
 
 def limit(scope: Scope, named: Named, code: Code) -> None:
     """How long a call may last: create_dialog() has to be told."""
-    seconds = as_int(code).text
-    for node in _deepest_last(scope.nodes) if seconds.isdigit() else ():
+    seconds, is_told = as_int(code).text, False
+    for node in _all_of(scope.nodes) if seconds.isdigit() else ():
         text = node.test.text if isinstance(node, Fork) else getattr(node, "text", "")
         found = re.search(r"request\.create_dialog\(([^()=]*)(?:timeout=\d+)?\)", text)
         if not found:
@@ -303,15 +308,16 @@ def limit(scope: Scope, named: Named, code: Code) -> None:
             node.test = node.test._replace(text=text.replace(found[0], said))
         elif isinstance(node, Line):
             node.text = text.replace(found[0], said)
-        return
-    scope.effect(scope.missing(f"${named.base}", "request.create_dialog(timeout=)", CALLS))
+        is_told = True
+    if not is_told:
+        scope.effect(scope.missing(f"${named.base}", "request.create_dialog(timeout=)", CALLS))
 
 
-def _deepest_last(nodes: Nodes) -> Iterator[Node]:
-    """All nodes of a tree, from its end."""
-    for node in reversed(nodes):
+def _all_of(nodes: Nodes) -> Iterator[Node]:
+    """All nodes of a tree."""
+    for node in nodes:
         if isinstance(node, Fork):
-            yield from _deepest_last([*node.then, *node.other])
+            yield from _all_of([*node.then, *node.other])
         yield node
 
 

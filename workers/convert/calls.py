@@ -43,6 +43,7 @@ from workers.convert.code import (
     literal,
     opposite,
     quoted,
+    raw,
 )
 from workers.convert.grammar import Call, Literal, Variable, text_of
 from workers.convert.identity import (
@@ -98,7 +99,15 @@ from workers.convert.scope import (
 )
 from workers.convert.shared_tables import cache, remove_entry
 from workers.convert.tokens import number_in
-from workers.convert.variables import flag_name, name_in, part_of, parts, read, text_with_variables
+from workers.convert.variables import (
+    flag_name,
+    name_in,
+    part_of,
+    parts,
+    posix,
+    read,
+    text_with_variables,
+)
 from workers.convert.words import CALLED, CALLS, COMFORT, RECORDS, SAFETY, is_coming
 
 Handler = Callable[[Scope, Call], Code]
@@ -230,9 +239,12 @@ def in_route(scope: Scope, call: Call) -> Code:
     asked = {"is_reply": REPLY, "t_is_reply_route": REPLY, "t_is_failure_route": FAILURE}
     if call.name in asked:
         return TRUE if context == asked[call.name] else FALSE
-    if call.name == "t_is_branch_route":
-        return FALSE
-    return TRUE if context == REQUEST or (call.name == "is_request" and context != REPLY) else FALSE
+    if call.name == "is_request":
+        return FALSE if context == REPLY else TRUE
+    routes = [scope.function.name, *scope.function.inlined]
+    if any(each.startswith("branch_route[") for each in routes):
+        return TRUE if call.name == "t_is_branch_route" else FALSE
+    return TRUE if call.name == "t_is_request_route" and context == REQUEST else FALSE
 
 
 def record_route(scope: Scope, call: Call) -> Code:
@@ -328,9 +340,9 @@ def apply_changes(scope: Scope, call: Call) -> Code:
 
 
 def add_diversion(scope: Scope, call: Call) -> Code:
-    """`add_diversion("user-busy")`."""
-    reason = first(scope, call)
-    value = text_with_variables(scope, f"<$ru>;reason={reason}")
+    """`add_diversion("user-busy")`: from the Request-URI as it came, unless it names another."""
+    reason, uri = first(scope, call), first(scope, call, 1) or "$ou"
+    value = text_with_variables(scope, f"<{uri}>;reason={reason}")
     scope.line(f'request.add_header("Diversion", {value.text})')
     return TRUE
 
@@ -401,21 +413,31 @@ def has_body(scope: Scope, call: Call) -> Code:
     """`has_body("application/sdp")`, `sdp_content()`."""
     owner, kind = owner_of(scope), first(scope, call).lower()
     body = Code(f"{owner}.message.body", BOOL)
-    if call.name == "sdp_content" or kind in ("", "application/sdp"):
+    if call.name == "sdp_content":
+        kind = SDP
+    is_for_media = scope.function.context == REPLY or scope.path.methods <= WITH_OFFERS
+    if not kind or (kind == SDP and is_for_media):
         return body
     if not re.fullmatch(r"[\w/+.-]+", kind):
         return scope.missing(text_of(call), "which kind of body?", CALLS)
-    named = f'header({owner}, "Content-Type").lower().startswith({quoted(kind.encode())})'
-    return both(body, Code(named, BOOL))
+    kinds = f'(b"{SDP}", b"multipart/")' if kind == SDP else quoted(kind.encode())
+    return both(body, Code(f'header({owner}, "Content-Type").lower().startswith({kinds})', BOOL))
+
+
+SDP: Final = "application/sdp"
+WITH_OFFERS: Final = frozenset(["INVITE", "UPDATE", "PRACK"])
 
 
 def anchor(scope: Scope, call: Call) -> Code:
     """`rtpengine_manage()`: once for each call, before the first relay."""
     is_new_call = ("INVITE", False) in scope.path.facts
-    if scope.function.context != REQUEST or not is_new_call:
-        return TRUE
     flags = first(scope, call).lower()
-    given = ["record=True"] if "record-call=" in flags or "recording" in call.name else []
+    records = "recording" in call.name or re.search(r"record-call=(?!off\b|no\b)", flags)
+    if scope.function.context != REQUEST or not is_new_call:
+        if "recording" in call.name:
+            scope.remark("a recording begins with its call: anchor_media(record=True)", RECORDS)
+        return TRUE
+    given = ["record=True"] if records else []
     codecs = re.findall(r"(?<!\S)codec-transcode[=-](\S+)", first(scope, call), re.IGNORECASE)
     if codecs and re.search(r"(?<!\S)codec-(?:mask|strip)[=-]all\b", flags):
         names = [name for each in codecs for name in re.split(r"[,;]", each)]
@@ -441,12 +463,12 @@ def engines(scope: Scope, call: Call) -> Code:
 
 
 def says_nat(name: str) -> bool:
-    """Whether a flag such as FLT_NATS or CALLER_NAT is about NATs, and no INTERNATIONAL."""
+    """Whether a flag such as FLT_NATS or CALLER_NAT is about NATs, unlike INTERNATIONAL."""
     return bool(_NAT.search(name))
 
 
 _NAT: Final = re.compile(
-    r"(?:^|[^a-z])nat(?!ion|ive|ur)|nat(?:s|b|ed|ted)?(?![a-z])", re.IGNORECASE
+    r"(?:^|[^a-z])nat(?!ion|ive|ur)|(?:nat[sb]?|(?<![gi])natt?ed)(?![a-z])", re.IGNORECASE
 )
 
 
@@ -511,8 +533,9 @@ def dialog_value(scope: Scope, call: Call) -> Code:
     """`store_dlg_value("name", "value")`, `fetch_dlg_value("name", $avp(x))`."""
     name = quoted(first(scope, call))
     if call.name == "fetch_dlg_value":
-        give(scope, first(scope, call, 1), Code(f"noted(request, {name})", BYTES))
-        return TRUE
+        found = Code(f"noted(request, {name})", BYTES)
+        give(scope, first(scope, call, 1), found)
+        return found._replace(kind=BOOL)
     scope.line(
         f"note(request, {name}, {as_text_argument(as_bytes(argument(scope, call.arguments[1])))})"
     )
@@ -529,7 +552,10 @@ def route_parameter(scope: Scope, call: Call) -> Code:
         return TRUE if call.name == "add_rr_param" else FALSE
     if call.name == "check_route_param":
         scope.keep(f"parameter {name}").readers.add(scope.function.name)
-        return Code(f"noted(request, {quoted(name)})", BOOL)
+        if not re.fullmatch(r"[\w-]+", name):
+            return scope.missing(text_of(call), "a pattern for parameters of the Route", CALLS)
+        said = f"noted(request, {quoted(name)})"
+        return Code(f"re.match({raw(posix(value))}, {said}, re.I)" if value else said, BOOL)
     if not scope.is_read(f"parameter {name}"):
         scope.remark(f"{text}: nobody reads this here", COMFORT)
         return TRUE
@@ -549,17 +575,20 @@ def edit_number(scope: Scope, call: Call) -> Code:
             part = _stripped(scope, call)
             change_target(scope, {"user": f"{number}[{part}]"}, True)
         return TRUE
-    number = "request.uri.user"
+    number, is_prefix = "request.uri.user", call.name == "prefix"
+    if is_prefix:
+        step = as_bytes(text_with_variables(scope, first(scope, call))).within(ADDED)
+    else:
+        step = _stripped(scope, call)
     before = re.fullmatch(r"request\.change_uri\(user=(.*)\)", getattr(last(scope), "text", ""))
-    if before and "=" not in before[1]:  # several steps are one
+    if before and not re.search("=| or ", before[1]) and "request.uri" not in step:  # one step
         scope.nodes.pop()
         number = in_bytes(before[1])
-    if call.name == "prefix":
-        head = as_bytes(text_with_variables(scope, first(scope, call)))
-        scope.line(f"request.change_uri(user={head.within(ADDED)} + {number})")
+    if is_prefix:
+        scope.line(f"request.change_uri(user={step} + {number})")
         return TRUE
     number = f"({number})" if " " in number else number
-    scope.line(f"request.change_uri(user={number}[{_stripped(scope, call)}])")
+    scope.line(f"request.change_uri(user={number}[{step}])")
     return TRUE
 
 
@@ -579,12 +608,12 @@ def rewrite(scope: Scope, call: Call) -> Code:
         return TRUE
     if "user" in call.name and "host" not in call.name and "pass" not in call.name:
         change_uri(scope, {"user": as_text_argument(as_bytes(text_with_variables(scope, text)))})
-    elif "host" in call.name and re.fullmatch(r"[^$:;]+(?::\d+)?", text):
+    elif "host" in call.name and re.fullmatch(r"[^$:;@]+(?::\d+)?", text):
         host, _, port = text.partition(":")
-        given = {"host": quoted(host)} | ({"port": port} if port.isdigit() else {})
+        given = {"host": quoted(host)} | ({"port": str(int(port))} if port.isdigit() else {})
         change_uri(scope, given, "" if port or "port" in call.name else ", port=request.uri.port")
     elif "port" in call.name and text.isdigit():
-        change_uri(scope, {"port": text})
+        change_uri(scope, {"port": str(int(text))})
     else:
         return scope.missing(text_of(call), "request.change_uri(host=, port=)", CALLS)
     return TRUE
@@ -627,8 +656,9 @@ def log(scope: Scope, call: Call) -> Code:
 def search(scope: Scope, call: Call) -> Code:
     """`pcre_match("$ua", "pattern")`."""
     if len(call.arguments) < 2:
-        owner = owner_of(scope)
-        return matched(scope, Code(f"{owner}.message.data", BYTES), call.arguments[0])
+        part = "body" if call.name == "search_body" else "data"
+        lines = Code(f"{owner_of(scope)}.message.{part}", BYTES)
+        return matched(scope, lines, call.arguments[0], by_lines=True)
     value = argument(scope, call.arguments[0])
     scope.calling = call.name
     found = matched(scope, value, call.arguments[1])
@@ -722,7 +752,7 @@ def count(scope: Scope, call: Call) -> Code:
     if not re.fullmatch(r"[A-Za-z]\w*", name) or not re.fullmatch(r"\d+", by):
         scope.remark(f"{text_of(call)}: figures only rise here", COMFORT)
         return TRUE
-    scope.line(f"request.count({quoted(name)}{'' if by == '1' else f', {by}'})")
+    scope.line(f"request.count({quoted(name)}{'' if by == '1' else f', {int(by)}'})")
     return TRUE
 
 
@@ -730,7 +760,7 @@ def translate(scope: Scope, call: Call) -> Code:
     """`dp_translate(1, "$rU/$rU", $avp(attrs))`: what `dialplan` makes of a number."""
     plan = as_int(argument(scope, call.arguments[0])).text
     more = "" if plan == "1" else f", plan={plan}"
-    source, _, target = first(scope, call, 1).partition("/")
+    source, _, target = (first(scope, call, 1) or "$rU/$rU").partition("/")
     rest = [first(scope, call, at) for at in range(2, len(call.arguments))]
     if call.name == "dp_replace":
         target = rest.pop(0)
@@ -767,6 +797,8 @@ def forget(scope: Scope, call: Call) -> Code:
 
 def route_exists(scope: Scope, call: Call) -> Code:
     """`route_if_exists("X")`."""
+    if "$" in first(scope, call):
+        return scope.missing(text_of(call), "a route whose name is not fixed", CALLS)
     is_there = ("route", first(scope, call)) in scope.blocks
     if is_there and call.name == "route_if_exists":
         call_route(scope, Call("route", call.arguments))
@@ -818,9 +850,13 @@ def send_request(scope: Scope, call: Call) -> Code:
         return scope.missing(text_of(call), "a gateway with username and password", CALLS)
     if not (scope.is_kept("uac_method") and scope.is_kept("uac_ruri")):
         return scope.missing(text_of(call), "a request without a method or a receiver", CALLS)
+    if scope.kept.get("uac_ouri"):
+        scope.remark("$uac_req(ouri): send_request() goes where its Request-URI says", CALLS)
+    scope.keep(SENDINGS).kinds.add(str(id(call)))
+    is_alone = len((scope.kept.get(SENDINGS) or scope.keep(SENDINGS)).kinds) == 1
     names = ("uac_method", "uac_ruri", "uac_hdrs", "uac_body", "uac_furi")
     said = {name: scope.read(name).text for name in names if scope.is_kept(name)}
-    while scope.nodes and isinstance(last_line := scope.nodes[-1], Line):
+    while is_alone and scope.nodes and isinstance(last_line := scope.nodes[-1], Line):
         found = re.fullmatch(r"(uac_\w+) = (.*)", last_line.text)
         if not found or said.get(found[1]) != found[1]:
             break
@@ -832,6 +868,9 @@ def send_request(scope: Scope, call: Call) -> Code:
     given += [f"{ours}={said[name]}" for name, ours in more.items() if name in said]
     scope.line(f"request.send_request({', '.join(given)})")
     return TRUE
+
+
+SENDINGS: Final = "calls of uac_req_send()"  # one may send what was set for another
 
 
 def change_body(scope: Scope, call: Call) -> Code:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import re
 from typing import Final
 
@@ -55,7 +56,15 @@ from workers.convert.unset import (
     remark_on_sum,
     remark_on_zero,
 )
-from workers.convert.variables import OWN, is_for_us, name_in, parts, read, shows_nothing
+from workers.convert.variables import (
+    ONLY_THERE,
+    OWN,
+    is_for_us,
+    name_in,
+    parts,
+    read,
+    shows_nothing,
+)
 from workers.convert.words import SAFETY
 
 _COMPARES: Final = frozenset(["==", "!=", "=~", "!~", "<", ">", "<=", ">=", "ieq", "ine"])
@@ -71,7 +80,7 @@ def condition(scope: Scope, value: Expression) -> Code:
         if value.sign == "!":
             return opposite(condition(scope, value.value))
         if value.sign == "defined":
-            code = scope.value(value.value)
+            code = _whether_there(scope, value.value)
             return header_there(code) or truth(code)
     if isinstance(value, Binary):
         if value.sign in ("&&", "||"):
@@ -82,11 +91,19 @@ def condition(scope: Scope, value: Expression) -> Code:
         return truth(
             call_route(scope, value, BOOL) if value.name == "route" else called(scope, value)
         )
-    code = scope.value(value)
+    code = _whether_there(scope, value)
     is_text = isinstance(value, Variable) and code.kind in (BYTES, INT, ANY)
     if is_text and KAMAILIO in scope.constants and "missing(" not in code.text:
         return _plain(">", code, Code("0", INT))  # where a text that is no number does not count
     return truth(code)
+
+
+def _whether_there(scope: Scope, value: Expression) -> Code:
+    """A value of which nothing is asked but whether there is one."""
+    marks, code = len(scope.account.marks), scope.value(value)
+    if isinstance(value, Variable) and parts(value.text).base in ONLY_THERE:
+        del scope.account.marks[marks:]
+    return code
 
 
 def _chained(scope: Scope, value: Binary) -> Code:
@@ -97,14 +114,14 @@ def _chained(scope: Scope, value: Binary) -> Code:
         return condition(scope, value.right)
     start = after = scope.path
     scope.path = scope.assumed(start, value.left, is_and)
-    asked, nodes, assigned = scope.path.copy(), len(scope.nodes), set(scope.function.assigned)
+    asked, nodes, assigned = scope.path.copy(), scope.nodes[:], set(scope.function.assigned)
     scope.conditional += 1
     try:
         right = condition(scope, value.right) if scope.path else (TRUE if is_and else FALSE)
         if scope.path != asked:  # lookup() or a route has been asked for some of them
             after = start.joined(scope.path)
     except Entangled:
-        del scope.nodes[nodes:]
+        scope.nodes[:] = nodes  # with a line that another was to replace
         right = scope.missing(text_of(value.right), ON_ITS_OWN)
     finally:
         scope.conditional -= 1
@@ -155,7 +172,8 @@ def _compared(scope: Scope, value: Binary) -> Code:
     if left_word == "dst_ip" or (left_word == "src_ip" and value.sign != "=~"):
         return _from_network(scope, value)
     is_route = isinstance(value.left, Call) and value.left.name == "route"
-    left = condition(scope, value.left) if is_route else scope.value(value.left)
+    is_null = text_of(value.right).lower() in ("$null", "null", '""')
+    left = (condition if is_route else _whether_there if is_null else value_of)(scope, value.left)
     right = scope.value(value.right)
     is_number = re.fullmatch(r"-?\d+", right.text) is not None
     if isinstance(value.left, Call) and left.kind in (BOOL, "list") and is_number:
@@ -213,6 +231,8 @@ def _equal(scope: Scope, left: Code, right: Code) -> Code:
         return _plain("==", left, right)
     if left.text.endswith(".host"):  # which is in small letters; no host is called NODE_IP
         return _plain("==", left, literal(said if "_" in said else said.lower()))
+    if left.kind == TEXT and "transport" in left.text and not is_kamailio:
+        return _plain("==", left, literal(said.lower()))
     if is_kamailio or left.kind not in (BYTES, ANY) or "missing(" in left.text:
         return _plain("==", left, right)
     return _plain("==", lowered(left), literal(said.lower()))
@@ -305,7 +325,7 @@ def _ours(scope: Scope, word: str) -> Code:
     if word in ("uri", "uri:host", "$ru", "$rd"):
         return is_for_us(scope)
     if word in ("to_uri", "$tu", "$td"):
-        return Code("request.is_for_us", BOOL)
+        return Code("request.worker.identity.is_ours(parse_uri(request.message.to_uri))", BOOL)
     return scope.missing(f"{word} == myself", "whether a name is one of our domains", SAFETY)
 
 
@@ -317,12 +337,15 @@ def _from_network(scope: Scope, value: Binary) -> Code:
     text = (
         scope.defined.get(right.text, right.text).strip("\"'") if isinstance(right, Literal) else ""
     )
-    if not re.fullmatch(r"[\d.]+(?:/[\d.]+)?|\[?[0-9a-fA-F:.]*:[0-9a-fA-F:.]*\]?(?:/\d+)?", text):
+    text = text.replace("[", "").replace("]", "")
+    try:
+        network = ipaddress.ip_network(text, strict=False)
+    except ValueError:
         if isinstance(right, Literal):
             return scope.missing(text_of(value), f"which address is {text}?", SAFETY)
         return Code(f"request.source.host == {as_bytes(scope.value(right)).text}", BOOL, COMPARED)
     if "/" not in text:
-        return Code(f"request.source.host == {quoted(text.strip('[]').encode())}", BOOL, COMPARED)
+        return Code(f'request.source.host == b"{network.network_address}"', BOOL, COMPARED)
     address = "ipaddress.ip_address(request.source.host.decode())"
     return Code(f'{address} in ipaddress.ip_network("{text}", strict=False)', BOOL, COMPARED)
 
@@ -385,7 +408,7 @@ def _is_counted(code: Code) -> bool:
 
 def _summands(value: Expression) -> list[Expression]:
     if isinstance(value, Binary) and value.sign == "+":
-        return [*_summands(value.left), *_summands(value.right)]
+        return [*_summands(value.left), value.right]  # which may be a sum in brackets
     return [value]
 
 
@@ -427,8 +450,8 @@ def _literal(scope: Scope, value: Literal) -> Code:
         return literal(unquoted(text))
     if text in scope.defined:
         plain = scope.defined[text].strip()
-        if plain.isdigit():
-            return Code(plain, INT)
+        if re.fullmatch(r"[0-9]+|0x[0-9a-fA-F]+", plain):
+            return Code(str(number_in(plain)), INT)
         if plain.startswith("$"):
             return read(scope, plain)
         return literal(unquoted(plain))

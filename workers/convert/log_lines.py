@@ -69,8 +69,8 @@ _NAMES: Final = {
 def log_line(scope: Scope, function: str, texts: list[str]) -> str:
     """The call of request.log()."""
     level = _BY_NAME.get(function, "info")
-    if len(texts) > 1 and _LEVEL.fullmatch(texts[0].strip()):
-        level = _level_of(texts[0].upper())
+    if len(texts) > 1 and _LEVEL.fullmatch(texts[-2]):  # a facility may stand before it
+        level = _level_of(texts[-2].upper())
     if level == "debug":
         return ""  # traces show more: docs/tracing.md
     phrase, fields = _parts(scope, texts[-1])

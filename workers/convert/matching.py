@@ -48,11 +48,13 @@ def _one_of(name: str, values: list[str], equals: str, among: str) -> Code:
     return Code(f"{name} {among} ({texts})", BOOL, COMPARED)
 
 
-def matched(scope: Scope, left: Code, right: Expression) -> Code:
+def matched(scope: Scope, left: Code, right: Expression, by_lines: bool = False) -> Code:
     """`left =~ "pattern"`; both servers take no notice of the case of letters."""
     if not isinstance(right, Literal):
         pattern = as_bytes(scope.value(right)).text
-        return Code(f"re.search({pattern}, {as_bytes(left).text}, re.I)", BOOL)
+        return Code(
+            f"re.search({pattern}, {as_bytes(left).text}, re.I{' | re.M' * by_lines})", BOOL
+        )
     text = posix(unquoted(scope.defined.get(right.text, right.text)))
     try:
         re.compile(text)
@@ -63,11 +65,15 @@ def matched(scope: Scope, left: Code, right: Expression) -> Code:
     flags = ", re.I" if re.search("[A-Za-z]", re.sub(r"\\.|\[[^]]*\]", "", text)) else ""
     if re.search(r"\[[^]]*[A-Za-z]", text):
         flags = ", re.I"
+    if flags and scope.calling == "pcre_match" and "(?i)" not in text:
+        scope.remark(f"=~ {text}: without pcre_caseless capitals count there, here not", CALLS)
     if re.search(r"(?<!\\)(?:\\\\)*\\d", text) and "pcre" not in scope.calling:
         scope.remark(f"=~ {text}: \\d has never matched there; here it means a digit", CALLS)
+    if by_lines and re.search(r"(?<!\[)\^|\$", text):  # of each line of a message
+        return Code(f"re.search({raw(text)}, {left.text}, re.I | re.M)", BOOL)
     plain = re.fullmatch(r"\^((?:[0-9#_-]|\\[+*])+)", text)
     value = as_bytes(left)
-    if left.kind == TEXT and re.fullmatch(r"[a-z]+", text):
+    if left.kind == TEXT and "UDP" not in left.text and re.fullmatch(r"[a-z]+", text):
         return Code(f'"{text}" in {left.text}', BOOL, COMPARED)
     if plain:
         head = plain[1].replace("\\", "")

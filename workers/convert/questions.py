@@ -7,11 +7,19 @@ from keyword import iskeyword
 from typing import Final
 
 from workers.convert.arguments import argument, first, plain
-from workers.convert.assignments import give
+from workers.convert.assignments import give, give_if
 from workers.convert.code import ANY, BOOL, BYTES, INT, Code, as_bytes, as_text_argument, quoted
 from workers.convert.grammar import Call, text_of
 from workers.convert.scope import Scope
-from workers.convert.variables import answer_name, part_of, read, text_with_variables
+from workers.convert.variables import (
+    OWN,
+    answer_name,
+    name_in,
+    part_of,
+    parts,
+    read,
+    text_with_variables,
+)
 from workers.convert.words import CALLS, RECORDS, SAFETY
 
 
@@ -43,12 +51,28 @@ def query(scope: Scope, call: Call) -> Code:
         return Code("answer.ok", BOOL)
     scope.line(f"answer = {asked}")
     columns = _columns(made) or []
-    for number, target in enumerate(re.findall(r"\$(?:avp|var)\([^)]*\)", results)):
+    cells = {}
+    for number, target in enumerate(re.findall(r"\$\w+(?:\([^)]*\))?", results)):
         text = f"cell_of(answer, 0, {number})"
         if number < len(columns):
             text = f'(answer.first.get({quoted(columns[number])}) or b"")'
-        give(scope, target, Code(text, BYTES))
+        cells[target] = Code(text, BYTES)
+    if any(_has_another(scope, target) for target in cells):
+        give_if(scope, "answer.rows", cells)
+    else:
+        for target, cell in cells.items():
+            give(scope, target, cell)
     return Code("answer.ok" if at else "answer.rows", BOOL)
+
+
+def _has_another(scope: Scope, target: str) -> bool:
+    """Whether a variable may hold something already, which stays where no row is found."""
+    named = parts(target)
+    name = name_in(scope, named)
+    if named.base not in OWN or scope.keep(name).writers:
+        return True
+    kept = scope.kept.get(name)
+    return bool(kept and kept.writers - {scope.function.name})
 
 
 _READS: Final = re.compile(r"\s*(?:select|with)\b", re.IGNORECASE)
@@ -59,7 +83,7 @@ _VERB: Final = re.compile(
 )
 
 
-_PASTED: Final = re.compile(r"'([^']*)'|(\$\((?:[^()]|\([^()]*\))*\)|\$\w+(?:\([^()]*\))?)")
+_PASTED: Final = re.compile(r"'((?:[^']|'')*)'|(\$\((?:[^()]|\([^()]*\))*\)|\$\w+(?:\([^()]*\))?)")
 
 
 def _with_values(scope: Scope, statement: str, values: dict[str, str]) -> str | None:
@@ -71,7 +95,7 @@ def _with_values(scope: Scope, statement: str, values: dict[str, str]) -> str | 
             r"(?:[=<>,(+-]|\b(?:like|in|and|limit|values|between))\s*$", before, re.I
         ):
             return None
-        value = found[1] if found[1] is not None else found[2]
+        value = found[1].replace("''", "'") if found[1] is not None else found[2]
         value = re.sub(r"\{(?:s\.escape\.common|sql\.val(?:\.str)?)\}", "", value)
         code = text_with_variables(scope, value)
         name = re.sub(r"\W+", "_", value or "text").strip("_").lower() or "text"
@@ -165,7 +189,8 @@ def web(scope: Scope, call: Call) -> Code:
     if sent:
         given = [url, as_text_argument(as_bytes(argument(scope, sent[0])))]
         if kind != "application/json":
-            given.append(f"content_type={quoted(kind or 'application/x-www-form-urlencoded')}")
+            said = text_with_variables(scope, kind or "application/x-www-form-urlencoded")
+            given.append(f"content_type={as_text_argument(as_bytes(said))}")
         scope.line(f"answer = await request.http_post({', '.join(given)})")
     else:
         scope.line(f"answer = await request.http_get({url})")

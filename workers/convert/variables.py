@@ -38,6 +38,7 @@ from workers.convert.words import CALLS, COMFORT, READ
 
 OWN: Final = frozenset(["var", "avp", "xavp", "xavu", "xavi", "avpx", "uac_req"])
 IN_DIALOG: Final = frozenset(["dlg_var", "dlg_val", "dlg_ctx"])
+ONLY_THERE: Final = frozenset(["DLG_status", "DLG_did", "dlg", "adu"])
 _TRANSFORMED: Final = re.compile(r"\{((?:[^{}]|\{[^{}]*\})*)\}")  # a pattern has its own
 
 
@@ -178,6 +179,8 @@ def _read(scope: Scope, text: str, named: Named) -> Code:
             scope.function.initial[name] = "0"  # which every $var() is at first
             return Code(name, INT)
         return scope.read(name, is_zero=base == "var" and KAMAILIO in scope.constants)
+    if base in ONLY_THERE:
+        scope.remark(f"{text}: here it only says whether there is one", CALLS)
     if base in _READERS:
         return _READERS[base](scope, named)
     word = READ.get(base)
@@ -191,10 +194,15 @@ def _read(scope: Scope, text: str, named: Named) -> Code:
     if base in OF_URI and "targets" in scope.path.uris:
         part, now = OF_URI[base], uri_now(scope)
         text = f"parse_uri({now}){part}" if part else now
-        return Code(_USUAL.get(base, "{}").format(text), word.how)
+        return Code(_as_told(scope, _USUAL.get(base, "{}").format(text)), word.how)
     if scope.function.context == REPLY and word.ours in _OF_SENDER:
         return scope.missing(text, "who has answered: reply.target")
-    return _in_context(scope, Code(word.ours, word.how, _level(word.ours)))
+    return _in_context(scope, Code(_as_told(scope, word.ours), word.how, _level(word.ours)))
+
+
+def _as_told(scope: Scope, text: str) -> str:
+    """Of a Request-URI that names no transport, Kamailio says it in capitals."""
+    return text.replace('b"udp"', 'b"UDP"') if KAMAILIO in scope.constants else text
 
 
 def uri_now(scope: Scope) -> str:
@@ -233,6 +241,7 @@ _OF_SENDER: Final = frozenset(
         "request.source.port",
         "request.transport",
         'b"sip:" + request.source.hostport',
+        READ["sut"].ours,
     }
 )
 
@@ -322,7 +331,9 @@ def _parameter(scope: Scope, named: Named) -> Code:
 
 def _socket_in(scope: Scope, named: Named) -> Code:
     if named.argument == "proto":
-        return _in_context(scope, Code("request.transport", "text"))
+        return read(scope, "$proto")
+    if named.argument not in ("ip", "port"):
+        return scope.missing(f"$socket_in({named.argument})", "LISTENERS has address and port")
     return _listener(scope, named._replace(base={"port": "Rp"}.get(named.argument, "Ri")))
 
 
@@ -404,6 +415,8 @@ def _next_hop(scope: Scope, named: Named) -> Code:
 
 
 def _contact(scope: Scope, named: Named) -> Code:
+    if named.argument != "uri":
+        return scope.missing(f"$ct.fields({named.argument})", "parse_contacts() has each part")
     return _in_context(scope, Code("contact(request)", BYTES))
 
 
@@ -517,7 +530,7 @@ def transformed(code: Code, change: str) -> Code | None:
         new = given[1] if name == "s.replace" and len(given) > 1 else ""
         return Code(f"{text}.replace({literal(given[0]).text}, {literal(new).text})", BYTES)
     if name in ("s.strip", "s.striptail") and given and given[0].isdigit():
-        part = f"[{given[0]}:]" if name == "s.strip" else f"[:{-int(given[0]) or ''}]"
+        part = f"[{int(given[0])}:]" if name == "s.strip" else f"[:{-int(given[0]) or ''}]"
         return Code(text + part, BYTES)
     if name == "param.value" and given:
         mark = f", {quoted(given[1])}" if len(given) > 1 else ""
@@ -564,8 +577,8 @@ _CHANGES: Final = {
     "s.decode.base64": ("base64.b64decode({})", BYTES),
     "s.decode.hexa": ("bytes.fromhex({}.decode())", BYTES),
     "s.unescape.user": ("unquote({}).encode()", BYTES),
-    "s.escape.param": ("quote({}).encode()", BYTES),
-    "s.escape.user": ("quote({}).encode()", BYTES),
+    "s.escape.param": ("""quote({}, "!*'()[]/:&+$").encode()""", BYTES),
+    "s.escape.user": ("""quote({}, "!*'()&=+$,;?").encode()""", BYTES),
     "s.b64decode": ("base64.b64decode({})", BYTES),
     "s.b64encode": ("base64.b64encode({})", BYTES),
     "s.encode.base64": ("base64.b64encode({})", BYTES),
@@ -593,5 +606,12 @@ def posix(pattern: str) -> str:
         "space": r"\s",
         "upper": "A-Z",
     }
-    names |= {"lower": "a-z", "xdigit": "0-9A-Fa-f"}
+    names |= {
+        "lower": "a-z",
+        "xdigit": "0-9A-Fa-f",
+        "blank": r" \t",
+        "print": " -~",
+        "graph": "!-~",
+    }
+    names |= {"punct": r"!-/:-@\[-`{-~", "cntrl": r"\x00-\x1f\x7f"}
     return re.sub(r"\[:(\w+):\]", lambda found: names.get(found[1], found[1]), pattern)
