@@ -9,10 +9,12 @@ from typing import Any
 
 import pytest
 
+from proxy.cluster.destinations import Destinations
 from proxy.routing.media.anchoring import Anchoring
+from proxy.shm.gateway_table import DISABLED, GatewayTable
 from tests.scenarios.world import World
 from workers.control.commands import Commands
-from workers.media_engines import engine_sets
+from workers.media_engines import engine_sets, gateways_in, is_used_anywhere, use
 from workers.settings.media import MediaSettings
 from workers.settings.sections import Config
 from workers.udp.media import EngineFollower, EngineSockets
@@ -65,6 +67,27 @@ def test_an_engine_is_switched_off_for_all_workers(child, tmp_path: Path):
     assert chosen() == {"192.0.2.7:2223", "192.0.2.8:2223"}
     follower.use(engine_sets(MediaSettings(rtpengine=("192.0.2.8",)), {}), "")
     assert chosen() == {"192.0.2.8:2223"}, "a reload has taken the other away"
+    assert chosen(3) == set()
+
+
+def test_workers_follow_what_another_node_was_told_and_ask_who_is_silent(child, tmp_path: Path):
+    (tmp_path / "w").mkdir()
+    worker, sent = World(tmp_path / "w").worker, []
+    sockets: Any = SimpleNamespace(send=lambda engine, datagram: sent.append(datagram))
+    sets = engine_sets(MediaSettings(rtpengine=("192.0.2.7", "3 == 192.0.2.8")), {})
+    for _ in range(2):  # as two workers that had one pid
+        follower = EngineFollower(child, worker, sockets)
+        follower.use(sets, "")
+        worker.media.engines.note("192.0.2.8:2223", True)
+        follower.look()
+    assert all(each.endswith(b" d7:command4:pinge") for each in sent)
+    assert len(set(sent)) == len(sent) > 1, "an engine repeats its answer to a cookie that it knows"
+    known = Destinations(child.tables.destinations, 2, worker.clock)
+    use(0, sets[0][0], False, known, worker.wall_ms)
+    follower.look()
+    assert not is_used_anywhere(sets, sets[0][0], known)
+    assert worker.media.engines.choice(b"call").next(worker.wall_ms) is None
+    assert child.tables.gateways.get(worker.media.engines.members["192.0.2.7:2223"].row, DISABLED)
 
 
 def test_engines_of_the_table_join_those_of_the_file():
@@ -75,8 +98,14 @@ def test_engines_of_the_table_join_those_of_the_file():
         0: [("192.0.2.7:2223", 1), ("192.0.2.8:2223", 2)],
         1: [("192.0.2.7:2223", 1)],
     }
+    assert [*engine_sets(media, {"engines": ["2 == 192.0.2.8:1", "1 == 192.0.2.8:1"]})] == [0, 1, 2]
     without = engine_sets(MediaSettings(rtpengine=("192.0.2.7",)), read)
     assert [each.uri for each in without[0]] == ["192.0.2.7:2223"], "the table is used no more"
+
+
+def test_engines_without_room_in_the_table_cost_the_others_nothing():
+    sets = engine_sets(MediaSettings(rtpengine=tuple(f"192.0.2.{n}" for n in range(1, 40))), {})
+    assert 0 < len(gateways_in(sets, GatewayTable.create(None, 16))[0]) < 39
 
 
 def test_an_engine_is_heard_by_the_socket_that_has_asked_it():
@@ -97,10 +126,15 @@ def test_an_engine_is_heard_by_the_socket_that_has_asked_it():
             sockets.send(f"127.0.0.1:{engine.getsockname()[1]}", question)
         asked = [engine.recvfrom(99) for _ in range(2)]
         assert [question for question, _ in asked] == [b"one", b"two"]
-        for answer in (b"bad", b"good"):
+        for answer in (b"bad", b"good" * 10_000):
             engine.sendto(answer, asked[0][1])
         ((fd, reads, writes),) = watched
         sockets.receive(fd, media, core)
+        engine.connect(engine.getsockname())  # as if nobody was there any more
+        for _ in range(3):
+            sockets.send(f"127.0.0.1:{engine.getsockname()[1]}", b"three")
+        sockets.receive(fd, media, core)
+    sockets.send("[no address", b"four")
     assert (reads, writes) == (True, False)
-    assert (heard, len(failed)) == ([b"bad", b"good"], 1), "a mistake costs nobody else"
+    assert (heard, len(failed)) == ([b"bad", b"good" * 10_000], 1), "a mistake costs nobody else"
     sockets.by_descriptor[fd].close()

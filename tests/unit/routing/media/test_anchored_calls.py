@@ -59,7 +59,8 @@ def test_a_repeated_answer_is_the_same_text_whoever_sends_it_on(call):
     assert call.engine.said() == ["offer alice2 4000", "answer alice2 bob 5000"]
 
 
-def test_a_worker_that_has_not_seen_the_invite_finishes_the_call(call):
+@pytest.mark.parametrize("status", [300, 488])
+def test_a_worker_that_has_not_seen_the_invite_finishes_the_call(call, status):
     call.begin()
     call.stage.restart()
     assert call.reply(call.bob, 200, "INVITE", sdp(5000)) == 15000
@@ -72,7 +73,7 @@ def test_a_worker_that_has_not_seen_the_invite_finishes_the_call(call):
     ]
     call.ask(call.bob, "INVITE", sdp(5004))
     call.stage.restart()
-    assert call.reply(call.alice, 488, "INVITE", sdp(4004)) == 4004, "what she could do instead"
+    assert call.reply(call.alice, status, "INVITE", sdp(4004)) == 4004, "what she could do instead"
     assert call.engine.said()[1:] == ["offer bob alice2 5000", "answer bob alice2 4000"]
 
 
@@ -100,6 +101,10 @@ def test_a_refused_offer_is_undone(call, status):
     call.reply(call.alice, status, "INVITE")
     undone = ["offer bob alice2 5000", "answer bob alice2 4000"]
     assert call.engine.said() == ["offer bob alice2 5002", *undone]
+    call.ask(call.bob, "UPDATE"), call.reply(call.alice, status, "UPDATE")
+    assert call.engine.said() == [], "there is nothing more to undo"
+    call.ask(call.bob, "INVITE", sdp(5004)), call.reply(call.alice, status, "INVITE")
+    assert call.engine.said() == ["offer bob alice2 5004", *undone]
 
 
 @pytest.mark.parametrize("order", [1, -1])
@@ -182,6 +187,14 @@ def test_an_answer_that_no_engine_takes_goes_on_as_it_came(call, is_restarted):
         call.stage.restart()
     call.engine.failure = b"Unknown call-id"
     assert call.reply(call.bob, 200, "INVITE", sdp(5000)) == 5000
+
+
+def test_an_answer_that_has_lost_its_way_back_ends_its_branch(tmp_path):
+    call = Call(Stage(tmp_path))
+    call.begin()
+    lines = call.bob.reply(200, "INVITE", headers=TYPE, body=sdp(5000)).split(b"\r\n")
+    call.stage.send(call.bob, b"\r\n".join(lines[:2] + lines[3:]))
+    assert call.alice.received[-1].status == 502
 
 
 def test_who_asks_for_an_offer_may_answer_it_while_it_rings(call):
@@ -368,13 +381,14 @@ def test_questions_are_bounded(call):
     assert not engines.open
 
 
-def test_the_call_record_says_who_was_not_heard(call):
+@pytest.mark.parametrize(("packets", "silent"), [(120, ["callee"]), (0, ["callee", "caller"])])
+def test_the_call_record_says_who_was_not_heard(call, packets, silent):
     call.set_up()
-    call.engine.end = {"tags": {"alice2": party(120), "bob": party(0)}}
+    call.engine.end = {"tags": {"alice2": party(packets), "bob": party(0)}}
     assert call.ended()["media"] == {
-        "caller": {"packets": 120},
+        "caller": {"packets": packets},
         "callee": {"packets": 0},
-        "silent": ["callee"],
+        "silent": silent,
     }
     assert call.stage.world.count("sipherd:media_one_way") == 1
 
@@ -414,14 +428,16 @@ def test_a_call_stays_with_its_set_of_engines(tmp_path):
     Call(stage).set_up()
 
 
-def test_a_recorded_call_names_its_file(tmp_path):
+def test_a_recorded_call_names_its_files(tmp_path):
     call = Call(Stage(tmp_path, anchoring(record=True)))
     call.set_up()
     assert call.engine.commands[0][b"record-call"] == b"yes"
     assert b"record-call" not in call.engine.commands[1]
     call.ask(call.alice, "INVITE", sdp(4002))
     call.reply(call.bob, 200, "INVITE", sdp(5000))
-    assert call.ended()["media"]["recording"] == "/rec/1.pcap"
+    call.engine.says = {"sdp": sdp(15002), "recordings": [b"/rec/\xff.pcap"]}
+    call.ask(call.bob, "UPDATE", sdp(5002))
+    assert call.ended()["media"]["recording"] == "/rec/1.pcap /rec/\ufffd.pcap"
 
 
 def test_networks_and_encryption_take_an_offer_for_each_phone(tmp_path):
@@ -443,7 +459,8 @@ def test_networks_and_encryption_take_an_offer_for_each_phone(tmp_path):
 @pytest.mark.parametrize(
     "words",
     [
-        *(("webrtc", "isdn"), ("", "", ("inside",)), ("", "", ("in side", "out"))),
+        *(("webrtc", "isdn"), ("isdn", "rtp")),
+        *(("", "", each) for each in ((), ("inside",), ("in side", "out"))),
         *(("", "", None, False, 0, each) for each in ("PCMA", ("PCMA PCMU",), ("",))),
     ],
 )

@@ -19,6 +19,10 @@ def test_a_value_comes_back(value):
     assert decoded(encoded(value)) == value
 
 
+def test_a_text_is_as_long_as_its_bytes():
+    assert encoded({"file": "/für.wav"}) == "d4:file9:/für.wave".encode()
+
+
 def is_readable(data: bytes) -> bool:
     try:
         decoded(data)
@@ -29,7 +33,10 @@ def is_readable(data: bytes) -> bool:
 
 @pytest.mark.parametrize(
     "data",
-    [b"", b"i", b"ixe", b"5:abc", b"-1:a", b"l", b"d1:ae", b"dli1ee1:ae", b"1:ab", b"l" * 9999],
+    [
+        *(b"", b"i", b"ixe", b"5:abc", b"-1:a", b"+1:a", b"l", b"d1:ae", b"dli1ee1:ae", b"1:ab"),
+        b"l" * 9999,
+    ],
 )
 def test_what_is_none(data):
     assert not is_readable(data)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from proxy.routing.media.music import play
 from proxy.routing.media.wanted import anchor
+from tests.scenarios.world import address
 from tests.unit.routing.media.call import Call
 from tests.unit.routing.media.fake_engine import FakeEngine, Stage, anchoring, sdp
 
@@ -46,6 +48,34 @@ def test_a_change_goes_to_another_engine_when_that_of_the_call_is_silent(pair):
     assert second.said() == ["delete alice2"]
     assert second.commands[-1][b"from-tag"] == b"alice2"
     assert not second.calls
+
+
+def test_a_call_that_has_moved_has_one_name_at_its_engine_until_it_moves_again(pair):
+    call, first, second = pair
+    first.failure = b"Ran out of ports"
+    call.ask(call.alice, "INVITE", sdp(4002))
+    first.failure = b""
+    call.reply(call.bob, 183, "INVITE"), first.said()
+    assert len(first.calls) == 1, "they talk there until the offer has its answer"
+    call.reply(call.bob, 200, "INVITE", sdp(5002))
+    call.ask(call.alice, "INVITE", sdp(4004)), call.reply(call.bob, 488, "INVITE")
+    media = call.stage.world.worker.media
+    media.music = "/music.wav"
+    play(media, media.worker.dialogs.open(b"alice-2\0alice2"), b"bob")
+    assert first.said() == ["delete alice2"]
+    assert second.said()[-3:] == [
+        "offer alice2 bob 4002",
+        "answer alice2 bob 5002",
+        "play media bob",
+    ]
+    assert {each[b"call-id"] for each in second.commands} == second.calls
+    assert len(second.calls) == 1
+    call.stage.wait(1)
+    second.failure = b"Ran out of ports"
+    call.ask(call.alice, "INVITE", sdp(4006))
+    second.failure = b""
+    call.reply(call.bob, 200, "INVITE", sdp(5002))
+    assert (len(first.calls), second.calls) == (1, set())
 
 
 def test_an_engine_that_was_left_is_told_so_though_the_call_is_gone_by_then(pair):
@@ -90,6 +120,7 @@ def test_a_change_that_no_engine_takes_costs_no_call(pair):
     for _ in range(2):
         call.stage.world.worker.media.engines.tick()
     assert call.ask(call.alice, "INVITE", sdp(4004)) == 14004
+    assert first.said()[-1] == "offer alice2 bob 4004"
     assert len(first.calls) == 1
     assert not second.calls
     call.ask(call.bob, "BYE")
@@ -120,7 +151,13 @@ def test_who_was_heard_at_two_engines_is_not_silent(pair):
     call.ask(call.alice, "INVITE", sdp(4002))
     first.failure = b""
     call.reply(call.bob, 200, "INVITE", sdp(5002))
-    assert call.ended()["media"] == {"caller": {"packets": 18}}
+    call.stage.wait(1)
+    second.failure = b"Ran out of ports"
+    call.ask(call.alice, "INVITE", sdp(4004))
+    second.failure = b""
+    call.reply(call.bob, 200, "INVITE", sdp(5002))
+    first.end = {"tags": {"bob": heard["tags"]["alice2"]}}
+    assert call.ended()["media"] == {"caller": {"packets": 18}, "callee": {"packets": 9}}
     assert first.said()[-1] == "delete alice2", "or it would not say who was heard"
 
 
@@ -136,7 +173,7 @@ def test_an_engine_that_was_restarted_learns_all_it_needs(tmp_path):
 
 
 def test_the_callee_is_offered_the_codecs_that_a_policy_names(tmp_path):
-    policy = anchoring(codecs=("PCMA", "PCMU"))
+    policy = anchoring(codecs=("PCMU", "PCMA"))
     opus = sdp(4000, "a=rtpmap:111 opus/48000/2\r\n").replace("AVP 0", "AVP 111")
     call = Call(Stage(tmp_path, policy), opus)
     call.set_up()
@@ -144,7 +181,7 @@ def test_the_callee_is_offered_the_codecs_that_a_policy_names(tmp_path):
     call.reply(call.bob, 200, "INVITE", sdp(5000))
     call.ask(call.bob, "INVITE", sdp(5000))
     wishes = [each.get(b"codec") for each in call.engine.commands]
-    alone = {b"mask": [b"all"], b"except": [b"telephone-event"], b"transcode": [b"PCMA", b"PCMU"]}
+    alone = {b"mask": [b"all"], b"except": [b"telephone-event"], b"transcode": [b"PCMU", b"PCMA"]}
     assert wishes == [alone, None, alone, None, {b"transcode": [b"OPUS"]}]
     (tmp_path / "late").mkdir()
     late = Call(Stage(tmp_path / "late", policy), "")  # the callee makes the offer
@@ -177,6 +214,8 @@ def test_phones_of_one_user_get_addresses_of_their_own_family(tmp_path):
     call.ack()
     call.ask(call.alice, "INVITE", sdp(4002))
     assert call.engine.commands[-1][b"address-family"] == b"IP6"
+    call.begin(), call.reply(call.bob, 200, "INVITE", sdp(5000))
+    assert b"via-branch" not in call.engine.commands[-1], "he answers the offer for all"
 
 
 def test_browsers_and_telephones_each_get_what_they_understand(tmp_path):
@@ -192,7 +231,10 @@ def test_browsers_and_telephones_each_get_what_they_understand(tmp_path):
     call.reply(browsers[0], 200, "INVITE", sdp(6000))
     assert call.engine.commands[-1][b"ICE"] == b"remove"
     call.ask(browsers[0], "INVITE", sdp(6000), uri=call.alice.aor, outside=True)
-    call.reply(call.alice, 200, "INVITE", sdp(4000))
+    call.reply(call.alice, 180, "INVITE", sdp(4000))
+    assert call.engine.commands[-1][b"ICE"] == b"force"
+    assert b"via-branch" in call.engine.commands[-2], "a browser's offer is for one phone alone"
+    call.reply(call.alice, 200, "INVITE", sdp(4002))
     assert call.engine.commands[-1][b"ICE"] == b"force"
 
 
@@ -211,6 +253,18 @@ def test_an_offer_for_one_telephone_is_made_anew_if_it_is_tried_again(tmp_path):
     asked = {each.branch for each in call.bob.received if each.method == "INVITE"}
     assert {each[b"via-branch"] for each in call.engine.commands} == asked
     assert len(asked) == 2
+
+
+def test_each_address_of_a_name_gets_an_offer_of_its_own(tmp_path):
+    names = {b"bob.example": (address("192.0.2.2:5060"), address("[2001:db8::7]:5060"))}
+    listeners = ("192.0.2.100:5060", "[2001:db8::100]:5060")
+    call = Call(Stage(tmp_path, anchoring(callee="srtp"), names=names, listeners=listeners))
+    other = call.stage.phone("other", "[2001:db8::7]:5060")
+    call.stage.send(call.bob, call.bob.register("0"))
+    call.stage.send(call.bob, call.bob.register(contact="<sip:bob@bob.example>"))
+    call.begin(), call.reply(call.bob, 503, "INVITE")
+    families = {each[b"via-branch"]: each[b"address-family"] for each in call.engine.commands}
+    assert families == {call.bob.last("INVITE").branch: b"IP4", other.last("INVITE").branch: b"IP6"}
 
 
 def test_an_engine_gets_the_body_that_a_policy_has_made(tmp_path):

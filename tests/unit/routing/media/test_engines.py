@@ -66,6 +66,17 @@ def test_an_engine_that_is_set_aside_gets_no_new_calls(tmp_path):
     assert aside.name in engines.members, "calls that it has go on"
 
 
+def test_a_call_does_not_wait_where_all_engines_are_set_aside(call):
+    engines = call.stage.world.worker.media.engines
+    engines.use({0: [*engines.members.values()]}, {(0, call.engine.name)})
+    call.begin()
+    assert (call.alice.received[-1].status, call.engine.said()) == (500, [])
+    assert call.stage.world.count("sipherd:media_failures") == 1
+    engines.use({1: [*engines.members.values()]})
+    assert [*engines.sets] == [1]
+    assert engines.choice(b"call", 0).next(0) is None, "a reload has taken that set away"
+
+
 def test_a_call_ends_as_any_where_there_are_no_engines_any_more(call):
     call.stage.world.worker.media = None
     hang_up(call)
@@ -193,7 +204,7 @@ def test_media_are_wanted_before_anybody_is_called(tmp_path):
     ("wishes", "offers"),
     [
         ({}, 1),
-        ({"callee": "rtp"}, 1),
+        ({"caller": "rtp", "callee": "rtp"}, 1),
         ({"callee": "srtp"}, 2),  # with keys of its own
         ({"caller": "webrtc"}, 2),
         ({"codecs": ("PCMA",)}, 2),
@@ -211,13 +222,31 @@ def test_phones_of_one_user_share_an_offer_if_it_is_a_plain_one(tmp_path, wishes
     ("said", "is_sound"),
     [
         ({"sdp": "v=0", "recordings": ["/rec/1"]}, True),
-        ({"recordings": [1]}, False),
+        ({"recordings": ["/rec/1", 1]}, False),
         ({"recordings": "/rec/1"}, False),
         ({"sdp": 1}, False),
     ],
 )
 def test_what_can_be_an_answer(said, is_sound):
     assert (read_answer(encoded(said)) != FAILED) == is_sound
+    assert read_answer(encoded(said)[:-1]) == FAILED
+
+
+@pytest.mark.parametrize(
+    ("stats", "average", "found"),
+    [
+        ({}, {}, None),
+        ({b"packets": []}, {}, None),
+        ({b"packets": b"many"}, {}, None),
+        ({b"packets": 9}, {b"jitter": 4}, {"packets": 9, "jitter_ms": 4}),
+        ({b"packets": 9}, {b"packet loss": [], b"jitter": b"nan"}, {"packets": 9}),
+    ],
+)
+def test_figures_that_cannot_be_read_are_left_out(stats, average, found):
+    streams = [{b"flags": [b"RTP"], b"SSRC": 7, b"stats": stats}]
+    said = {b"tags": {b"alice": {b"medias": [{b"streams": streams}]}}}
+    said[b"SSRC"] = {b"7": {b"average MOS": average}}
+    assert quality_of(said, b"alice").get("caller") == found
 
 
 @pytest.mark.parametrize("callees", [(b"bob", b"carol"), (b"carol", b"bob")])

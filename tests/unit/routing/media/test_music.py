@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from proxy.routing.media.music import play, stop
 from tests.scenarios.policies import parks, with_registrar
 from tests.unit.routing.media.call import Call
 from tests.unit.routing.media.fake_engine import Stage, anchored, port_in, sdp, transferring
@@ -39,9 +40,9 @@ def test_music_begins_when_the_caller_is_there(tmp_path):
     park(stage, "carrier")
     kinds = [each.partition(" ")[0] for each in stage.engine.said()]
     assert kinds == ["offer", "answer", "play"]
-    play = next(each for each in stage.engine.commands if each[b"command"] == b"play media")
-    assert play[b"file"] == b"/music.wav"
-    assert play[b"repeat-times"] > 1_000
+    told = next(each for each in stage.engine.commands if each[b"command"] == b"play media")
+    assert told[b"file"] == b"/music.wav"
+    assert told[b"repeat-times"] > 1_000
     assert warned == []
 
 
@@ -76,6 +77,23 @@ def test_the_log_says_once_that_an_engine_cannot_play(tmp_path):
     for name in ("one", "two"):
         park(stage, name)
     assert warned == [(NO_MUSIC, {"engine": stage.engine.name, "reason": b"none"})]
+
+
+def test_music_that_cannot_be_stopped_or_gets_no_answer_is_no_refusal(tmp_path):
+    call = Call(stage := Stage(tmp_path))
+    media, call.offer = stage.world.worker.media, ""
+    media.music, stage.engine.plays = "/music.wav", False
+    call.begin()
+    for how in (play, stop):  # no engine has the call yet
+        how(media, media.worker.dialogs.open(b"alice-2\0alice2"), b"bob")
+    call.reply(call.bob, 200, "INVITE", sdp(5000))
+    dialog = media.worker.dialogs.open(b"alice-2\0alice2")
+    stop(media, dialog, b"bob")
+    assert stage.engine.said() == ["offer bob alice2 5000", "stop media bob"]
+    stage.engine.silent = True
+    play(media, dialog, b"bob"), stage.wait(1)
+    warned = [event for level, event, _ in stage.world.log.events if level != "debug"]
+    assert warned == ["media engine is silent"]
 
 
 def test_without_music_the_caller_is_on_hold(tmp_path):

@@ -13,7 +13,7 @@ from proxy.dialog.layout import SEALED
 from proxy.routing.hiding.between import tag_shown
 from proxy.routing.hiding.call_ids import call_id_shown
 from proxy.routing.media.anchoring import hear
-from proxy.routing.media.quality import found_in, with_found
+from proxy.routing.media.quality import found_in, in_all, with_found
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
 from workers.settings.storage import DialogSettings
@@ -110,6 +110,13 @@ def test_a_figure_that_stands_for_none_is_left_out(call):
     )
     assert call.report(call.alice, best) == 200
     assert call.media == {"callee": FOUND | {"mos": 5.0}}
+    assert call.report(call.alice, SPACED.replace("MOSLQ=3.9", "MOSLQ=1.0")) == 200
+    assert call.media == {"callee": FOUND | {"mos": 1.0}}
+
+
+def test_a_caller_is_known_by_any_name_of_his_domain(call):
+    assert call.report(call.alice, SPACED, **{"from": "<sips:alice@192.0.2.100>;tag=1"}) == 200
+    assert call.media == {"callee": FOUND}
 
 
 def test_snom_comes_again_with_the_tag_of_the_challenge(call):
@@ -124,6 +131,7 @@ def test_snom_comes_again_with_the_tag_of_the_challenge(call):
         "",
         "VQSessionReport: CallTerm\r\n",
         SPACED.replace("{to}", "guessed"),
+        SPACED.replace("LocalMetrics", "Metrics"),
         SPACED.replace("NLR=2.5", "NLR=").replace("IAJ=7", "IAJ=x").replace("MOSLQ=3.9", "MOSLQ=0"),
     ],
 )
@@ -165,3 +173,6 @@ def test_what_telephones_say_stands_beside_what_an_engine_has_heard():
         "callee": {"mos": 4.1},
         "silent": ["callee"],
     }
+    more = {"caller": {"packets": 1, "jitter_ms": 3}}
+    assert in_all(known, more) == {"caller": {"packets": 10, "jitter_ms": 3}}
+    assert with_found(b"a peer may say anything", {}) == b""
