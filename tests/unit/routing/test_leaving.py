@@ -36,13 +36,13 @@ def calling(folder: Path, **options: float) -> Flow:
     return flow
 
 
-def hear_elsewhere(flow: Flow, status: int) -> None:
+def hear_elsewhere(flow: Flow, status: int, at: bytes = b"192.0.2.2:5060") -> None:
     """Another node has heard this of bob, and its record has come."""
     tracker = flow.world.worker.dialogs
     ours, tracker.store.rules = tracker.store.rules, DialogRules(node=3, anycast=True)
     call, answer = tracker.open(b"x\0alice1"), parse(flow.phones["bob"].reply(status, "INVITE"))
     note = call.provisional if status < 200 else call.answered
-    note(answer, b"192.0.2.100:5060", b"192.0.2.2:5060")
+    call.failed(status) if status >= 300 else note(answer, b"192.0.2.100:5060", at)
     tracker.store.rules = ours
 
 
@@ -80,6 +80,34 @@ def test_who_has_heard_refusals_alone_leaves_the_phone_that_rings(tmp_path):
     hear_elsewhere(flow, 180)
     assert [line.split()[:3] for line in flow.reply("desk", "486")] == [["desk", "<-", "ACK"]]
     assert (flow.wait("200"), "desk EARLY" in flow.run(["calls"])[0]) == ([], False)
+
+
+@pytest.mark.parametrize(
+    ("case", "leaves"),
+    [
+        ("bob rings", True),
+        ("another one rings", True),
+        ("it has failed", True),
+        ("no address is shared", False),
+        ("nobody has heard anything", False),
+        ("bob rings, then the desk is heard here", True),
+        ("another one rings, then the desk is heard here", False),
+        ("bob rings for a dead node, then the desk is heard here", False),
+    ],
+)
+def test_who_has_the_call(tmp_path, case, leaves):
+    """The node with the latest news, or that for which a phone rings."""
+    flow = calling(tmp_path)
+    worker = flow.world.worker
+    if "nobody" not in case:
+        at = b"192.0.2.7:5060" if "another" in case else b"192.0.2.2:5060"
+        hear_elsewhere(flow, 486 if "failed" in case else 180, at)
+    if "dead" in case:
+        worker.calls.take_over(flow.phones["alice"].invite)
+    flow.run(["reply desk 180", "reply desk 486"] if "desk" in case else [])
+    node = 2 if "nobody" in case else 3 if "failed" in case else 1  # whose news are the latest
+    worker.dialogs.store.rules = DialogRules(node=node, anycast="shared" not in case)
+    assert any("bob <- INVITE" in line for line in flow.wait("0.6")) != leaves
 
 
 @pytest.mark.parametrize("ending", ["cancel alice", "reply desk 603"])

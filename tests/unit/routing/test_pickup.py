@@ -224,8 +224,9 @@ def test_what_rings_elsewhere_by_now_is_taken_from_there(kit):
 
 def test_a_large_table_is_read_in_parts(kit, monkeypatch):
     """Other calls have their turn meanwhile."""
-    monkeypatch.setattr(pickup, "RECORDS", 100)
+    monkeypatch.setattr(pickup, "RECORDS", max(1, kit.world.dialog_table.bucket_mask // 400))
     ring(kit)
     sent = pick_up(kit, "sip:carol@example.com", password="secret")
+    assert f"{ALICE} INVITE sip:alice@{ALICE}" not in sent
     sent += [str(each) for each in kit.advance(5)]
     assert f"{ALICE} INVITE sip:alice@{ALICE}" in sent

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.layout import LEG_ELSEWHERE
 from proxy.dialog.states import EndReason
 from proxy.dialog.validation import Validity
 from proxy.registrar.lookup import target_for
@@ -85,6 +86,14 @@ def test_the_record_has_what_was_sent(tmp_path):
     assert (record.from_uri, record.to_uri) == (b"sip:alice@example.com", b"sip:bob@example.com")
     assert record.mangled_from_uri == b"sip:+4930123456@example.com"
     assert record.mangled_to_uri == b"sip:555@gateway.example.com"
+
+
+def test_while_it_rings_the_record_has_it_as_well(tmp_path):
+    call = Call(tmp_path)
+    call.deliver(call.alice.request("INVITE", "sip:bob@example.com"), call.alice)
+    call.deliver(call.bob.reply(180, "INVITE"), call.bob)
+    (leg,) = call.record().callees
+    assert (leg.contact, leg.flags) == (SHOWN_BOB, LEG_ELSEWHERE)
 
 
 def test_who_moves_is_where_the_policy_says_again(tmp_path):

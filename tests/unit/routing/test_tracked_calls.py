@@ -12,6 +12,7 @@ from proxy.dialog.rules import DialogRules
 from proxy.dialog.states import DialogState
 from proxy.routing.client.own_requests import END_HEADERS
 from proxy.routing.policy.request import Request
+from proxy.routing.reasons import LONGEST
 from proxy.shm.cluster_page import ClusterPage
 from proxy.sip.message import parse
 from tests.scenarios.flow import Flow
@@ -176,6 +177,76 @@ def test_a_call_has_ended_when_somebody_hangs_up_not_when_that_is_answered(flow:
     assert record.ended_ms == record.answered_ms > 0
 
 
+@pytest.mark.parametrize("before", [[], ["forget"]])
+@pytest.mark.parametrize(("side", "other"), [("alice", "bob"), ("bob", "alice")])
+def test_who_answers_from_behind_a_nat_is_reached_there(tmp_path, side, other, before):
+    """While he rings, and when he has answered an offer; however public his address looks."""
+    flow, inside = Flow(tmp_path), "contact=sip:in@198.51.100.9"
+    via = 'via="SIP/2.0/UDP 198.51.100.9;branch=z9hG4bK1;rport"'
+    flow.run(["world dialogs=99", "phone alice 192.0.2.1:5060", "phone bob 192.0.2.2:5060"])
+    flow.run([f"register bob contact=<sip:in@198.51.100.9> {via}"])
+    flow.run([f"invite alice bob {inside} {via}", f"reply bob 180 {inside}"])
+    (ringing,) = records(flow.world.dialog_table)
+    flow.run([f"reply bob 200 {inside}", "ack alice", f"dialog {other} UPDATE contact="])
+    flow.run([*before, f"reply {side} 200 UPDATE contact=sip:new@198.51.100.9"])
+    (record,) = records(flow.world.dialog_table)
+    moved = record.caller if side == "alice" else record.callees[0]
+    assert ringing.callees[0].reached == b"192.0.2.2:5060"
+    assert (moved.contact, moved.reached) == (b"sip:new@198.51.100.9", flow.phones[side].at.reach)
+
+
+def test_who_answers_with_another_port_after_a_death_is_there(flow: Flow) -> None:
+    flow.run(["dialog alice UPDATE", "forget"])
+    flow.run(["reply bob 200 UPDATE contact=sip:new@192.0.2.2:5060 source=192.0.2.2:5070"])
+    assert records(flow.world.dialog_table)[0].callees[0].reached == b""
+
+
+def test_a_call_has_no_route_to_judge_before_it_is_answered(tmp_path: Path) -> None:
+    asked = "request.reply(400, f'{request.validate_dialog().name} {request.fix_route()}')"
+    kit = with_policy(tmp_path, f"request.create_dialog()\n{asked}", profiles=[])
+    assert kit.request("INVITE", "sip:bob@192.0.2.2")[-1].message.reason == b"NO_DIALOG False"
+
+
+def test_a_phone_that_declines_is_known_by_its_tag(tmp_path: Path) -> None:
+    """Its Contact need not be the one that it has registered."""
+    flow = Flow(tmp_path)
+    flow.run(["world dialogs=99", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
+    flow.run(["registered desk 192.0.2.3:5060 user=bob", "invite alice bob", "reply desk 180"])
+    flow.run(["reply bob 180 contact=sip:line@192.0.2.2:5070", "reply bob 486"])
+    assert flow.run(["calls"])[0] == "alice-1 EARLY | desk EARLY | bob DELETED"
+
+
+def test_a_request_that_the_policy_refuses_while_it_rings_ends_no_call(tmp_path: Path) -> None:
+    flow = Flow(tmp_path)
+    flow.run(["world dialogs=99 policy=validating", "phone alice 192.0.2.1:5060"])
+    flow.run(["registered bob 192.0.2.2:5060", "invite alice bob", "reply bob 183"])
+    flow.phones["alice"].enter_dialog(flow.phones["alice"].received[-1], caller=True)
+    assert flow.run(["dialog alice INFO", "calls"])[1] == "alice-1 EARLY | bob EARLY"
+
+
+@pytest.mark.parametrize(("side", "other"), [("alice", "bob"), ("bob", "alice")])
+def test_an_answer_after_pings_and_a_death_has_the_number_that_was_asked(flow, side, other):
+    flow.run(["wait 30", "sweep", f"dialog {side} INFO cseq={flow.phones[side].cseq + 1}"])
+    flow.run(["forget", f"reply {other} 200 INFO"])
+    assert flow.phones[side].received[-1].cseq == flow.phones[side].cseq
+
+
+def test_who_has_given_his_password_is_pinged_as_the_policy_says(tmp_path: Path) -> None:
+    policy = "if await request.authorize():\n    request.create_dialog('Pp')\n    request.relay()"
+    kit = with_policy(tmp_path, policy, profiles=[], users={"alice": "secret"})
+    kit.request("INVITE", "sip:bob@192.0.2.2", password="secret")
+    assert records(kit.world.dialog_table)[0].flags & OPTIONS_PING == OPTIONS_PING
+
+
+def test_a_reason_is_cut_also_after_a_death(tmp_path: Path) -> None:
+    flow = Flow(tmp_path)
+    flow.run(["world dialogs=99", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
+    flow.run(["invite alice bob", "forget", "reply bob 100"])
+    assert flow.run(["calls"])[0] == "alice-1 UNCONFIRMED"
+    flow.run([f'reply bob 486 swap="Answer -> {"x" * 2 * LONGEST}"'])
+    assert records(flow.world.dialog_table)[0].phrase == b"x" * LONGEST
+
+
 def test_a_bye_that_finds_no_way_is_sent_again(flow: Flow) -> None:
     flow.run(["down 192.0.2.2:5060", "end alice-2"])
     assert [each.split()[:3] for each in flow.run(["sweep"])[1:]] == [["alice", "<-", "BYE"]]
@@ -191,6 +262,8 @@ def test_each_side_gets_its_bye_from_the_listener_that_it_knows(tmp_path: Path) 
     flow.run(["reply bob 200", "ack alice", "end alice-2"])
     byes = [line.split() for line in flow.run(["sweep"])[1:]]
     assert sorted((bye[0], bye[-1]) for bye in byes) == [("alice", here), ("bob", there)]
+    (record,) = records(flow.world.dialog_table)
+    assert (record.caller.socket, record.callees[0].socket) == (here.encode(), there.encode())
 
 
 @pytest.mark.parametrize(("lines", "told"), [(b"X: 1\r\n", [b"1"]), (b"X: 1\r\n\r\nBYE", [])])

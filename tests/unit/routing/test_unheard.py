@@ -13,6 +13,7 @@ from proxy.dialog.replica import DialogCodec
 from proxy.dialog.rules import DialogRules
 from proxy.dialog.states import DialogState
 from proxy.shm.words import get_u32
+from proxy.sip.headers import split_commas
 from tests.scenarios.flow import Flow
 
 RINGING = [
@@ -147,3 +148,48 @@ def test_an_answer_is_repeated_after_the_bye(nodes):
     (call,) = nodes.calls()
     assert (call.state, call.end_words) == (DialogState.DELETED, "Downstream BYE")
     assert call.answered_ms
+
+
+def unheard(folder: Path, *steps: str, answer: str = "") -> Flow:
+    """Bob has answered a call of which the other node knows only the INVITE."""
+    flow = Flow(folder)
+    flow.run([*RINGING[:3], *steps, "shared", f"reply bob 200 {answer}"])
+    return flow
+
+
+def callees(flow: Flow) -> list[tuple[bytes | int, ...]]:
+    calls = [decode(*row) for row in flow.world.dialog_table.scan(0, 100)[0]]
+    legs = [leg for call in sorted(calls, key=lambda call: call.key) for leg in call.callees]
+    return [
+        (leg.tag, leg.contact, *split_commas(leg.routes), leg.reached, leg.socket, leg.caller_cseq)
+        for leg in legs
+    ]
+
+
+NAMED = 'invite alice bob call_id=x from="<sip:alice@example.com>;tag=a"'
+BEHIND = (
+    'swap="Record-Route: -> Record-Route: <sip:192.0.2.7;lr>, <sip:192.0.2.8;lr>|Record-Route:"'
+)
+
+
+@pytest.mark.parametrize(
+    ("steps", "answer"),
+    [
+        ([NAMED], BEHIND),
+        (["register bob contact=<sip:bob@10.0.0.2>", NAMED], "contact=sip:bob@10.0.0.2"),
+        ([NAMED, "reply bob 200 tag=first", NAMED], ""),  # a second call under one name
+    ],
+)
+def test_an_ack_says_all_that_the_answer_has_said(tmp_path, steps, answer):
+    flow = unheard(tmp_path, *steps, answer=answer)
+    known = callees(flow)
+    flow.run(["elsewhere", "ack alice"])
+    assert callees(flow) == known
+
+
+def test_no_other_request_says_that_somebody_has_answered(tmp_path):
+    flow = unheard(tmp_path, NAMED)
+    flow.run(["ack alice", "elsewhere", "dialog alice INFO", "dialog bob UPDATE"])
+    assert callees(flow) == []
+    flow.run(["end x", "sweep", "again alice ACK"])
+    assert callees(flow) == [], "nor does anything in a call that is over"

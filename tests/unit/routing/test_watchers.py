@@ -23,7 +23,7 @@ def office(tmp_path) -> Office:
     ("uri", "lines", "status"),
     [
         ("sip:102@example.com", "Event: dialog", 200),
-        ("sip:102@example.com", "Event: presence", 200),
+        ("sip:1@example.com", "Event: presence", 200),
         ("sip:102@example.com", "Event: message-summary", 489),
         ("sip:example.com", "Event: dialog", 489),  # nobody is named
         ("sip:102@example.com", "Event: dialog|Route: <sip:192.0.2.66;lr>", 403),
@@ -79,10 +79,41 @@ def test_who_is_no_colleague_may_not_watch(office, who):
 
 
 @pytest.mark.parametrize(
-    ("asked", "seconds"), [("60", b"60"), ("3601", b"3600"), ("soon", b"3600"), ("0", b"0")]
+    ("asked", "seconds"),
+    [("60", b"60"), ("3601", b"3600"), ("soon", b"3600"), ("0", b"0"), ("9" * 5_000, b"3600")],
+    ids=lambda value: value[:5],
 )
 def test_for_how_long_somebody_watches(office, asked, seconds):
     assert office.subscribe("101", "102", expires=asked).named(b"Expires") == [seconds]
+
+
+def test_what_is_repeated_or_late_changes_nothing(office):
+    phone, subscriptions = office.phones["101"], office.world.worker.dialogs.subscriptions
+    began = office.world.worker.wall
+    for expires in (60, 100, 0):
+        office.subscribe("101", "102", expires=expires), office.world.wait(5)
+    office.world.start_worker()
+    for sent in phone.history[-2:]:
+        assert office.send(phone, sent)[-1].status == 200
+    (watcher,) = subscriptions.of(b"102@example.com")
+    assert (watcher.methods, watcher.expires) == (began, began + 10)
+
+
+def test_a_restarted_telephone_may_get_another_port_from_its_router(office):
+    for port in (4_000, 4_001):
+        office.phones["home"] = DeskPhone("101", f"198.51.100.9:{port}")
+        office.subscribe("home", "102", contact="sip:101@192.168.1.2", call_id=f"w{port}")
+    watchers = office.world.worker.dialogs.subscriptions.of(b"102@example.com")
+    assert [each.call_id for each in watchers if not each.silent] == [b"w4001"]
+
+
+def test_the_domain_of_who_is_watched_stands_in_to_or_else_in_the_request_uri(tmp_path):
+    office = Office(tmp_path, "101", domains=(b"one.example", b"example.com"), use_domain=True)
+    phone = office.phones["101"]
+    assert [office.subscribe("101", "102").status for _ in range(2)] == [200, 200]
+    asked = {"to": "<sip:103@elsewhere.example>", "headers": "Event: dialog"}
+    office.send(phone, phone.request("SUBSCRIBE", "sip:103@example.com", **asked))
+    assert len(office.world.worker.dialogs.subscriptions.of(b"103@example.com")) == 1
 
 
 def test_who_watches_too_many_gets_no_more(office):

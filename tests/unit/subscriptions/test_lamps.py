@@ -384,9 +384,11 @@ def subscribe_with_password(office, user, watcher="101"):
 
 
 def test_nobody_watches_who_does_not_exist_or_is_of_another_domain(known):
-    users = "102", "103", "104", "partner"
+    users = "102", "103", "104", "partner", "guest"
+    guest = DeskPhone("guest", "192.0.2.9:5060")  # who is registered exists
+    known.world.worker.registrar.save(parse(guest.register()), guest.at, b"", 1_700_000_000_000)
     found = [subscribe_with_password(known, user) for user in users]
-    assert found == [200, 200, 404, 403]
+    assert found == [200, 200, 404, 403, 200]
 
 
 def test_a_lamp_for_an_alias_is_that_of_the_user(known):
