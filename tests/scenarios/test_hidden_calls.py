@@ -243,11 +243,12 @@ def test_transfer_with_consultation(call: Call) -> None:
     give_carol_to_alice(call)
 
 
-def test_transfer_to_who_has_called_meanwhile(tmp_path: Path) -> None:
+@pytest.mark.parametrize("header", ["Join", "Target-Dialog"])
+def test_transfer_to_who_has_called_meanwhile(tmp_path: Path, header: str) -> None:
     call = Call(tmp_path, "policy=hides dialogs=99")
     call.set_up()
     call.set_up("carol", "bob")
-    give_carol_to_alice(call, "Join")
+    give_carol_to_alice(call, header)
 
 
 def test_the_second_call_under_one_name_is_replaced(tmp_path: Path) -> None:

@@ -49,7 +49,10 @@ def test_each_side_knows_us_by_its_own_network(
     ("said", "routes"),
     [
         ("", [b"<sip:192.0.2.2:5060;lr>"]),
-        ("Record-Route: <sip:p@192.0.2.2;lr>", [b"<sip:p@192.0.2.2;lr>"]),
+        (
+            "Record-Route: <sip:p@192.0.2.2;lr>, <sip:q@10.0.0.1;lr>",
+            [b"<sip:p@192.0.2.2;lr>", b"<sip:q@10.0.0.1;lr>"],
+        ),
     ],
 )
 def test_who_is_called_through_a_proxy_is_reached_by_it_after_a_change(
@@ -66,3 +69,57 @@ def test_who_is_called_through_a_proxy_is_reached_by_it_after_a_change(
     flow.run(["reply alice 200", "ack bob", "dialog alice INFO"])
     asked = flow.phones["bob"].last("INFO")
     assert (asked.request_uri, asked.values(ROUTE)) == (b"sip:bob@10.0.0.2", routes)
+
+
+def hidden_call(folder: Path, world: str) -> Flow:
+    flow = Flow(folder)
+    flow.run([f"world policy={world}", "phone alice 192.0.2.1:5060"])
+    flow.run(["registered bob 192.0.2.2:5060", "invite alice bob", "reply bob 200", "ack alice"])
+    return flow
+
+
+@pytest.mark.parametrize("world", ["hides", "stands_between dialogs=99"])
+def test_nothing_slips_through_in_an_unusual_message(tmp_path: Path, world: str) -> None:
+    """Empty lines before it, bytes behind it, two Contacts, and a Route of the sender's own."""
+    flow = hidden_call(tmp_path, world)
+    alice, bob = flow.phones["alice"], flow.phones["bob"]
+    lines = "Route: <sip:192.0.2.77;lr>|Contact: <sip:alice@192.0.2.1:5070>"
+    flow.deliver(alice, b"\r\n" + alice.in_dialog("INFO", headers=lines, body="1") + b"192.0.2.1:")
+    asked = bob.last("INFO")
+    assert (asked.request_uri, asked.values(ROUTE)) == (b"sip:bob@192.0.2.2:5060", [])
+    assert b"192.0.2.1:" not in asked.data
+    flow.deliver(bob, b"\r\n" + bob.reply(200, "INFO", body="2") + b"192.0.2.2")
+    answer = alice.received[-1].data
+    assert (answer[:11], answer[-5:]) == (b"SIP/2.0 200", b"\r\n\r\n2")
+
+
+@pytest.mark.parametrize(
+    ("world", "swap"),
+    [("hides", "th=2 -> th=1"), ("hides dialogs=99", "192.0.2.100 -> 192.0.2.77")],
+)
+def test_a_contact_that_was_changed_leads_to_nobody(tmp_path: Path, world: str, swap: str) -> None:
+    flow = hidden_call(tmp_path, world)
+    assert not [line for line in flow.run([f'dialog alice INFO swap="{swap}"']) if "bob@" in line]
+
+
+def test_a_refusal_of_ours_moves_nobody(tmp_path: Path) -> None:
+    flow = hidden_call(tmp_path, "stands_between dialogs=99")
+    flow.run(['dialog alice INVITE headers="Session-Expires: 1"'])
+    refusal = flow.phones["alice"].received[-1]
+    assert (refusal.status, refusal.has(CONTACT)) == (422, False)
+
+
+def test_nobody_has_moved_before_his_offer_is_taken(tmp_path: Path) -> None:
+    flow = hidden_call(tmp_path, "hides dialogs=99")
+    flow.run(["dialog alice INVITE contact=sip:new@192.0.2.9", "forget", "reply bob 180"])
+    assert flow.run(["dialog bob INFO"])[-1].startswith("alice <- INFO")
+
+
+def test_one_tag_is_not_enough_to_name_a_call(tmp_path: Path) -> None:
+    flow = hidden_call(tmp_path, "hides dialogs=99")
+    named = "Replaces: alice-1;to-tag=%s;from-tag=alice1"
+    for tag in ("guessed", "bob"):
+        sent = flow.run(
+            [f'request alice INVITE {flow.phones["alice"].peer} headers="{named % tag}"']
+        )
+        assert sent[-1].startswith("bob <- INVITE") == (tag == "bob")

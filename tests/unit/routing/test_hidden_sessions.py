@@ -100,6 +100,7 @@ def test_a_refresh_of_ours_leaves_the_session_as_it_is(tmp_path, allow, method):
         ("Session-Expires: 600; Refresher=uas|Supported: TIMER|Allow: INVITE, UPDATE", b"UPDATE"),
         ("Session-Expires: 600 ;refresher=uac|Supported: Timer", b""),
         ("Session-Expires: 600;refresher = uas|Supported: timer", b"INVITE"),
+        ("Session-Expires: 600;refresher=uas;more|Supported: timer", b"INVITE"),
         ("Session-Expires: soon", None),
         ("Supported: timer", None),
     ],
@@ -122,6 +123,16 @@ def test_an_update_that_only_refreshes_moves_its_sender(tmp_path):
     flow = calling(tmp_path, "policy=stands_between dialogs=99", "")
     flow.run([f'dialog alice UPDATE contact=sip:alice@192.0.2.1:5062 headers="{ASKS}"'])
     assert flow.run(["dialog bob INFO"])[-1].startswith("192.0.2.1:5062 <- INFO")
+    flow.run([f'dialog alice UPDATE contact=sip:alice@10.0.0.1 cseq=70 headers="{ASKS}"'])
+    assert flow.run(["dialog bob INFO"])[-1].startswith("alice <- INFO sip:alice@10.0.0.1 ")
+    assert "caller_cseq=70 " in flow.run(["records"])[1]
+
+
+def test_each_side_is_reminded_of_its_own_session(tmp_path):
+    flow = calling(tmp_path, "policy=stands_between dialogs=99", "Session-Expires: 900")
+    flow.run(["show Session-Expires"])
+    assert flow.run(["dialog bob UPDATE"])[-1].endswith(": 600;refresher=uas")
+    assert flow.run(["dialog alice UPDATE"])[-1].endswith(": 900;refresher=uas")
 
 
 @pytest.mark.parametrize(("asker", "other"), [("alice", "bob"), ("bob", "alice")])

@@ -4,12 +4,13 @@ from functools import partial
 
 import pytest
 
-from proxy.dialog.hidden import TO_CALLER, Hidden
+from proxy.dialog.hidden import TO_CALLEE, TO_CALLER, Hidden
 from proxy.errors import BadMessage
 from proxy.routing.hiding.between import (
     call_meant,
     call_shown,
     parts_of_name,
+    party_of,
     replaced_tag,
     retagged,
     tag_shown,
@@ -84,6 +85,21 @@ def test_a_call_id_without_room_for_another_stays():
     assert call_id_shown(SIGNER, b"", long, b"tag") == long
 
 
+def test_no_call_id_of_ours_is_too_long_whatever_its_prefix():
+    own = b"x" * 150
+    shown = [call_id_shown(SIGNER, b"p." + b"x" * size, own, b"tag") for size in range(31)]
+    assert max(map(len, shown)) == 255
+    assert {call_id_meant(SIGNER, each) for each in shown} == {own}
+
+
+def test_a_tag_says_whose_it_is_and_in_which_call():
+    for did, side in ((b"1", TO_CALLER), (b"1", TO_CALLEE), (b"2", TO_CALLEE)):
+        hidden = Hidden(b"tb", b"", b"<sip:h;lr;did=%b>" % did)
+        party = party_of(SIGNER, tag_shown(SIGNER, hidden, side, b"same"))
+        assert (party.side, party.did, party.tag) == (side, did, b"same")
+        assert tag_shown(SIGNER, hidden, side, b"") == b""
+
+
 def test_a_tag_without_room_for_another_is_refused():
     hidden = Hidden(b"tb", b"", b"<sip:h;lr;did=1>")
     assert len(tag_shown(SIGNER, hidden, TO_CALLER, b"x" * 64)) <= 255
@@ -93,11 +109,11 @@ def test_a_tag_without_room_for_another_is_refused():
 
 def test_a_tag_that_stands_there_twice_is_shown_twice():
     lines = ["SIP/2.0 491 Request Pending", "Via: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bK1"]
-    lines += ["From: <sip:a@b>;tag=1", "To: <sip:c@d;tag=x>;tag=2;tag=2"]
+    lines += ["From: <sip:a@b>;tag=1", 'To: "->" <sip:c@d;tag=x>;tag=2;tag=2']
     lines += ["Call-ID: 1", "CSeq: 1 INVITE"]
     message = parse("\r\n".join([*lines, "", ""]).encode())
     changes = retagged(message, TO, b"ours")
-    assert list(changes.values()) == [b"<sip:c@d;tag=x>;tag=ours;tag=ours"]
+    assert list(changes.values()) == [b'"->" <sip:c@d;tag=x>;tag=ours;tag=ours']
 
 
 def test_a_call_is_named_in_any_case():
@@ -108,6 +124,8 @@ def test_a_call_is_named_in_any_case():
     shown = call_shown(SIGNER, Hidden(b"tb", b"", b"<sip:h;lr;did=1>"), True, name)
     assert shown.startswith(b"call;To-Tag=own;FROM-tag=B2B.")
     assert call_meant(SIGNER, shown) == name
+    known = call_id_shown(SIGNER, b"th", b"call", b"other")
+    assert call_shown(SIGNER, Hidden(b"t", b"th"), True, name) == name.replace(b"call", known)
 
 
 def test_what_has_been_shown_is_not_kept_for_ever():
