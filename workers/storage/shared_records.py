@@ -17,6 +17,7 @@ from proxy.limits import counters as ids
 from proxy.registrar.commit import commit_record
 from proxy.registrar.expire import ExpiryHorizon
 from proxy.registrar.record import binding_count
+from proxy.shm.layout import NOBODY
 from proxy.shm.table_ids import LOCATION
 from workers.child import Child
 from workers.storage.documents import (
@@ -215,12 +216,12 @@ class SharedRecords(FollowedTable[bytes]):
         """Read everything at once, or beside the work when another server has gone."""
         takes_over = self.is_aside
         self.forget()
-        before = self.table.units
+        before = self.table.units % NOBODY  # the contacts
         self.look_again()
         while not takes_over and self.look_on():
             self.child.beat()
         self.current = True
-        return abs(self.table.units - before)
+        return abs(self.table.units % NOBODY - before)
 
     def set_aside(self) -> None:
         """The phones here are those of the other server: nobody has to wait for them."""

@@ -30,6 +30,7 @@ from workers.storage.record_store import CONNECT_S, News, RecordStore, Replaceme
 from workers.storage.shared_records import SharedGroup, SharedRecords
 
 STEPS = 60
+ALICE = b"alice@example.com"
 
 
 class Contents:
@@ -156,6 +157,22 @@ def users_in(server: Server) -> set[str]:
     return found
 
 
+def contact(name: bytes, age_s: int, left_s: int, flags: int = 0) -> Binding:
+    """One that another node has changed so long ago."""
+    made, now = Binding(b"sip:%b@192.0.2.7" % name, b"1"), int(time.time())
+    made.version, made.origin, made.flags = (now - age_s) * 65_536_000, 2, flags
+    made.modified, made.expires = now - age_s, now + left_s
+    return made
+
+
+def put(server: Server, *bindings: Binding, key: bytes = ALICE) -> None:
+    """Somebody else writes a document."""
+    record = encode([*bindings])
+    document = document_of(record, version_of(record), 7_200)
+    server.serving.documents[key] = document.text
+    server.serving.written.append((key, document.version))
+
+
 def disturb(network: Network, server: Server) -> None:
     kind = network.chance.randrange(8)
     if kind == 0:
@@ -205,26 +222,18 @@ def test_what_ran_out_at_one_node_comes_back_from_nowhere(make_network, server):
     for number, binding in enumerate((short, long), 1):
         binding.version, binding.origin, binding.modified = now * 65_536_000 + number, 1, now
     short.expires, long.expires = now - 1, now + 3_600
-    key = b"alice@example.com"
-    stored = encode([short, long])
-    document = document_of(stored, version_of(stored), 7_200)
-    server.serving.documents[key] = document.text
-    server.serving.written.append((key, document.version))
+    put(server, short, long)
     for node in (one, other, one, other):
         assert node.write()
         node.mirror.note_all()
     assert len(server.serving.written) == 1
-    assert [each.contact for each in decode(one.table.snapshot(key)[0])] == [long.contact]
+    assert [each.contact for each in decode(one.table.snapshot(ALICE)[0])] == [long.contact]
 
 
 @pytest.mark.parametrize(("ahead_s", "is_believed"), [(80_000, True), (90_000, False)])
 def test_nobody_is_believed_whose_clock_is_days_ahead(ahead_s, is_believed, make_network, server):
-    node, now = make_network().nodes[0], int(time.time())
-    phone = Binding(b"sip:a@192.0.2.7", b"1")
-    phone.version, phone.origin, phone.expires = (now + ahead_s) * 65_536_000, 2, now + 3_600
-    record = encode([phone])
-    text = document_of(record, version_of(record), 7_200).text
-    server.serving.documents[b"alice@example.com"] = text
+    node = make_network().nodes[0]
+    put(server, contact(b"a", -ahead_s, 3_600))
     assert node.write()
     assert node.users() == ({"alice"} if is_believed else set())
     assert len(node.errors) == node.counted[ids.STORAGE_ROWS_REFUSED] == (not is_believed)
@@ -393,9 +402,12 @@ def test_what_found_a_closed_connection_is_asked_again_but_not_after_a_silence(
 def test_who_always_loses_against_others_leaves_it_for_the_next_turn(make_network):
     network = make_network(through=False)
     node = network.nodes[0]
-    node.write(), network.register(node, "alice", True, "<sip:a@192.0.2.7>")
+    node.write()
+    for user in ("alice", "bob"):
+        network.register(node, user, True, "<sip:a@192.0.2.7>")
     node.database.replace = lambda changes: {each.aor: b"" for each in changes}
-    assert (node.write(), [*node.mirror.pending]) == (False, [b"alice@example.com"])
+    assert (node.write(), [*node.mirror.pending]) == (False, [ALICE, b"bob@example.com"])
+    assert node.database.repeated == 2 * shared_records.ROUNDS
 
 
 def test_a_phone_that_registers_while_a_document_is_merged_is_not_lost(make_network, monkeypatch):
@@ -475,3 +487,68 @@ def test_a_store_that_takes_no_changes_is_away_until_it_takes_one(server, log, l
         store.ask(store.place)
     errors = (OSError(), OSError("a\nb."), OSError("c" * 301))
     assert [*map(record_store.sentence, errors)] == ["OSError", "a b", "c" * 300]
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+def test_what_is_over_is_neither_taken_over_nor_written_again(make_network, server, is_held):
+    """A removal is over when the contact would have run out."""
+    network = make_network(through=False)
+    node = network.nodes[0]
+    node.write(), network.register(node, "alice", True, "<sip:here@192.0.2.7>")
+    over = contact(b"over", 99, -9)
+    gone = [contact(b"%d" % age_s, age_s, -1, REMOVED) for age_s in (7_000, 7_400)]
+    put(server, over, *gone), put(server, over, key=b"bob@example.com")
+    if is_held:
+        node.table.acquire(node.table.hash_of(ALICE) & node.table.stripe_mask)
+    ends, replace = [], node.database.replace
+    node.database.replace = lambda some: ends.append(some[0].document.ends_at) or replace(some)
+    node.mirror.flush()
+    if is_held:
+        node.table.arena.unlock(node.table.stripe_at(node.table.hash_of(ALICE)))
+    found = {each.contact for each in decode(record_in(server.serving.documents[ALICE]))}
+    assert found == {b"sip:here@192.0.2.7", b"sip:7000@192.0.2.7"}
+    assert (node.write(), node.table.count) == (True, 1)
+    stamp = node.table.snapshot(ALICE)[1]
+    put(server, over, *decode(node.table.snapshot(ALICE)[0])), node.write()
+    assert node.table.snapshot(ALICE)[1] == stamp, "nothing has changed"
+    began = time.time()
+    network.register(node, "alice", False, "*"), node.write()
+    assert ends[-1] >= began + 7_200
+
+
+def test_a_damaged_record_is_not_written_and_gives_way_to_a_document(make_network, server):
+    node = make_network().nodes[0]
+    node.write(), node.table.commit(ALICE, 0, b"damaged", 0, 0), node.mirror.note([ALICE])
+    assert (node.write(), server.serving.documents) == (True, {})
+    put(server, contact(b"a", 9, 900)), node.write()
+    assert node.users() == {"alice"}
+
+
+def test_the_store_is_asked_for_nothing_that_is_known(make_network, server):
+    network = make_network(through=False)
+    node = network.nodes[0]
+    node.write(), network.register(node, "alice", True, "<sip:a@192.0.2.7>"), node.counted.clear()
+    node.mirror.flush(), node.mirror.note([ALICE]), node.write()
+    assert node.counted["breathe"] == 2, "one write, and the news"
+    node.mirror.set_aside(), node.mirror.compare(), node.look_on()
+    put(server, contact(b"b", 9, 900), key=b"bob@example.com")
+    assert node.mirror.compare() == 1, "it is the one in use again, and read at once"
+    put(server, contact(b"b", 5, -1, REMOVED), key=b"bob@example.com")
+    assert node.mirror.compare() == 1
+
+
+@pytest.mark.parametrize("mishap", ["an older state", "lost", "lost, and noted"])
+def test_what_the_store_has_lost_is_written_again(make_network, server, mishap):
+    node = make_network().nodes[0]
+    both = contact(b"a", 9, 900), contact(b"b", 20, 900)
+    put(server, *both), node.write()
+    if mishap == "an older state":
+        put(server, both[0])
+    elif mishap == "lost":
+        server.serving.documents.clear()
+        server.serving = Contents(server.serving)  # it has been started again
+    else:
+        put(server, *both, contact(b"over", 5, -1)), node.write()
+        server.serving.documents.clear(), node.mirror.note([ALICE])
+    node.write(), node.write()
+    assert len(decode(record_in(server.serving.documents[ALICE]))) == 2
