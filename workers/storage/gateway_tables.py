@@ -175,7 +175,7 @@ class GatewayTables:
         for mistake in reader.mistakes[:TOLD]:
             self._child.log.error("gateway row ignored", **mistake._asdict())
         for loss in reader.losses[:TOLD]:
-            self._child.log.warning("gateways read", **loss._asdict())
+            self._child.log.warning("gateway row used in part", **loss._asdict())
         self._child.log.info(
             "gateways read",
             gateways=read.gateways,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import threading
 import time
 from copy import copy
 from datetime import datetime
@@ -11,20 +12,22 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from sqlalchemy import text
+from sqlalchemy import make_url, text
 
 from proxy.cluster.destinations import Destinations
+from proxy.errors import ShmError
 from proxy.gateways import health
 from proxy.shm.gateway_table import DISABLED
 from proxy.storage.kinds import Kind, StorageQuery
 from proxy.versions.hlc import HybridClock
+from tests.unit.workers.test_row_sharing import empty_database
 from workers.control.commands import Commands, gateways
 from workers.control.commands.command import CommandError
 from workers.gateways import GatewaySource, gateways_from, switch
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
-from workers.storage import gateway_rows
+from workers.storage import gateway_rows, gateway_tables
 from workers.storage.database import Database
 from workers.storage.gateway_rows import socket_in
 from workers.storage.gateway_tables import (
@@ -35,7 +38,6 @@ from workers.storage.gateway_tables import (
     described_in,
     faulty_rows,
 )
-from workers.storage.setup import create
 from workers.timekeeper.gateways import GatewayKeeper
 
 ROWS = (
@@ -57,7 +59,7 @@ def config(config: Config) -> Config:
 @pytest.fixture
 def database(child: Any, tmp_path: Path) -> Database:
     url = f"sqlite:///{tmp_path}/rows.db"
-    create(url)
+    (tmp_path / "rows.db").write_bytes(empty_database())
     made = Database(url, child.log)
     insert(made, *ROWS)
     return made
@@ -101,10 +103,12 @@ def test_old_books_are_thrown_away_and_the_last_outlives_a_restart(child, databa
         tables._load(described_in(child.config))
     last = child.tables.gateways.generation
     assert books(child) == {f"gateways-{last - number}.book" for number in range(KEPT)}
+    assert len(tables._books) == KEPT
     tables._books.clear()  # it has ended
     child.tables.gateways.publish(0)  # as after a restart of the machine
     successor = GatewayTables(child, [])
     assert child.tables.gateways.generation == last
+    assert len(successor._books) == 1, "it is held for those who have yet to open it"
     successor.look(0.0), wait_for(successor)
     assert child.tables.gateways.generation == last, "there is no database"
     before = successor._thread
@@ -196,11 +200,72 @@ def test_a_reload_waits_for_media_engines_that_it_adds(child, database):
     assert source.read["engines"] == []
 
 
-def test_others_see_while_the_tables_are_being_read(child, database):
-    tables, table, seen = GatewayTables(child, [database]), child.tables.gateways, []
-    tables._load = lambda _: seen.append(table.is_being_read)
-    tables.look(0.0), wait_for(tables)
-    assert (seen, table.is_being_read) == ([True], False)
+@pytest.mark.parametrize(
+    ("held", "wanted", "read"),
+    [  # sets, and m for media engines; | is where the reload holds
+        ("", "", "|"),
+        ("am", "am", "am | am"),
+        ("am", "a", "am | a"),
+        ("m", "am", "m am |"),
+        ("am", "b", "am abm | b"),
+    ],
+)
+def test_what_is_read_before_and_after_a_reload(child, held, wanted, read):
+    def with_tables(names: str) -> Any:
+        sets = {name: GatewaySetSettings(table="dispatcher") for name in names.strip("m")}
+        made = offered(child, sets)
+        media = child.config.media.model_copy(update={"table": "rtpengine" * ("m" in names)})
+        made.config = made.config.model_copy(update={"media": media})
+        return made
+
+    def turn() -> None:
+        tables.look(0.0)
+        if tables._thread:
+            wait_for(tables)
+
+    child.config, coming, seen = with_tables(held).config, with_tables(wanted), []
+    tables = GatewayTables(child, [])
+    tables._load = lambda each: seen.append("".join(each.sets) + "m" * each.has_engines)
+    turn()
+    while (commit := tables.prepare(coming)) is None:
+        turn()
+    child.config = coming.config
+    commit(), seen.append("|"), turn()
+    assert " ".join(seen) == read
+
+
+def test_others_see_while_the_tables_are_being_read_and_one_reading_follows_another(child):
+    table, seen, may_end = child.tables.gateways, [], threading.Event()
+    table.note_reading(True)  # by a process that has died
+    tables = GatewayTables(child, [])
+    assert not table.is_being_read
+    tables._load = lambda _: (seen.append(table.is_being_read), may_end.wait())
+    tables.look(0.0)
+    first = tables._thread
+    tables.ask(StorageQuery(Kind.GATEWAYS, 0, 0, [])), tables.look(0.0)
+    may_end.set()
+    assert tables._thread is first
+    tables.prepare(offered(child, {}))  # which does not make it forget what was asked
+    wait_for(tables), tables.look(0.0), wait_for(tables)
+    assert (seen, table.is_being_read) == ([True, True], False)
+
+
+def test_tables_are_read_with_the_password_and_without_room_for_them_that_is_said(
+    child, database, monkeypatch, lines
+):
+    own, urls = copy(database), []
+    own.url = make_url("mysql://us:secret@127.0.0.1/rows")
+
+    def no_room(*_: object) -> None:
+        raise ShmError("no room")
+
+    monkeypatch.setattr(
+        gateway_tables, "Database", lambda url, *_, **__: urls.append(url) or database
+    )
+    monkeypatch.setattr(gateway_tables, "RouteBook", SimpleNamespace(write=no_room))
+    GatewayTables(child, [own])._load(described_in(child.config))
+    assert (urls, database._connection) == (["mysql://us:secret@127.0.0.1/rows"], None)
+    assert 'gateways not read reason="no room"' in lines[-1]
 
 
 def test_a_socket_that_may_mean_two_listeners_means_none():
@@ -217,22 +282,29 @@ def test_rows_that_are_not_used_as_they_stand_are_named(
         "INSERT INTO dr_carriers (carrierid, gwlist) VALUES ('dear', 'a,gone')",
         "INSERT INTO dialplan (dpid, pr, match_op, match_exp, match_flags, disabled)"
         " VALUES (1, 0, 1, '(', 0, 0)",
+        "INSERT INTO address (ip) VALUES ('192.0.2.7'), ('nowhere')",
+        "UPDATE dr_gateways SET socket = 'udp:192.0.2.99' WHERE gwid = 'a'",
     )
     url = f"sqlite:///{tmp_path}/rows.db"
-    plan, carrier = faulty_rows(url, child.config)
+    address, plan, socket, carrier = faulty_rows(url, child.config)
+    assert address.startswith("address 2 is left out: ")
+    assert socket == "dr_gateways 1: socket 'udp:192.0.2.99' is none of [listen] udp"
     assert plan.startswith("dialplan 1 is left out: '(' is no expression")
     assert carrier == "dr_carriers 2: gwlist names gone, which there is not"
     own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
     monkeypatch.setattr(gateway_rows, "GATEWAYS", 4)  # own, two carriers, a
     found = faulty_rows(url, offered(child, {**child.config.gateways, "own": own}).config)
-    assert found[1] == "dr_gateways 2 is left out: there is room for 4 gateways and carriers"
+    assert found[2] == "dr_gateways 2 is left out: there is room for 4 gateways and carriers"
     monkeypatch.undo()
-    insert(
-        database, *["INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES ('x', '1', 'a')"] * 21
-    )
+    rules = ", ".join(["('x', '1', 'a'), ('1', '49', 'a,gone')"] * 21)
+    insert(database, f"INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES {rules}")
     GatewayTables(child, [database])._load(described_in(child.config))
     assert sum("gateway row ignored table=dr_rules row=" in line for line in lines) == 20
-    assert 'gateways read table=dr_carriers row=2 reason="gwlist names gone' in lines[-2]
+    assert sum("gateway row used in part table=" in line for line in lines) == 20
+    assert "gateway row used in part table=dr_gateways row=1 " in lines[-21]
+    assert (
+        'gateway row used in part table=dr_carriers row=2 reason="gwlist names gone' in lines[-20]
+    )
     assert "gateways read gateways=2 prefixes=4 ignored=21" in lines[-1]
 
 
@@ -248,7 +320,7 @@ def test_media_engines_alone_are_read_as_well(child, database):
 
 
 def test_commands_show_what_a_number_gets(child, database):
-    commands = Commands(child)
+    commands, began = Commands(child), int(time.time())
     GatewayTables(child, [database])._load(described_in(child.config))
 
     def gets(*params: object) -> object:
@@ -268,6 +340,7 @@ def test_commands_show_what_a_number_gets(child, database):
     source.look(child.config.gateways)
     router = gateways_from(source, child.tables.gateways).router
     assert router is not None
+    assert began <= source.read["read_at"] <= time.time()
     assert len(router.routes("4930", 2, random.random).members) == 2
     assert commands.call("dr_carrier_status", ["cheap", "0"]) == "OK"
     assert not router.routes("4930", 2, random.random), "workers know it at once"
@@ -284,7 +357,8 @@ def test_a_rule_holds_at_its_time(child, database):
     insert(
         database,
         "INSERT INTO dr_rules (groupid, prefix, priority, gwlist, timerec)"
-        " VALUES ('4', '49', 1, 'a', '20200101T000000|20200102T000000')",
+        " VALUES ('5', '49', 1, 'a', '20190101T000000|20190102T000000'),"
+        " ('4', '49', 1, 'a', '20200101T000000|20200102T000000')",
     )
     GatewayTables(child, [database])._load(described_in(child.config))
     keeper, found = GatewayKeeper(child), []
