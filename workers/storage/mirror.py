@@ -5,6 +5,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterator
+from itertools import islice
 from operator import itemgetter
 from typing import Any, Final
 
@@ -155,7 +156,7 @@ class Mirror(FollowedTable[KnownRows]):
     def flush(self) -> None:
         """Write all that is pending, a transaction for each batch; raises Unavailable."""
         while self.pending:
-            keys = list(dict.fromkeys(self.pending))[:BATCH]
+            keys = list(islice(self.pending, BATCH))
             self._write(keys)
             for key in keys:
                 self.pending.pop(key, None)
