@@ -64,6 +64,7 @@ def test_a_dispatcher_row_of_opensips() -> None:
     entry = one("dispatcher", OPENSIPS)
     assert entry[:6] == ("ds7", "sip:192.0.2.60:5070", True, 3, -10, 0)
     assert (entry.socket, entry.attrs, entry.number) == ("192.0.2.1:5060", "x", 7)
+    assert one("dispatcher", {**OPENSIPS, "attrs": "maxload=2;rweight=9"})[:6] == entry[:6]
     assert one("dispatcher", {**OPENSIPS, "weight": 3.0}).weight == 3
     assert not one("dispatcher", {**OPENSIPS, "state": 1}).enabled
     assert one("dispatcher", {**OPENSIPS, "state": 2}).enabled
@@ -149,9 +150,13 @@ def test_what_a_row_leaves_out_is_what_it_is_in_opensips(
 
 def test_what_can_be_meant_in_one_way_only_is_taken() -> None:
     assert one("dr_gateways", {**GATEWAY, "address": "<sip:192.0.2.70>"}).uri == "sip:192.0.2.70"
-    carrier = {"id": 1, "carrierid": "c1", "gwlist": "gw1; gw2", "sort_alg": "w", "attrs": "x"}
-    found = Reader().carriers([carrier], {"gw1", "gw2"})["c1"]
-    assert (found.order, found.listed, found.attrs) == ("W", [("gw1", 1), ("gw2", 1)], "x")
+    row = {**GATEWAY, "gwid": "x" * GATEWAY_NAME_BYTES, "pri_prefix": 0, "strip": " +2 "}
+    entry = one("dr_gateways", row)
+    assert (entry.name, entry.prefix, entry.strip) == (row["gwid"], "0", 2)
+    carrier = {"id": 1, "carrierid": " c1 ", "gwlist": "gw1 = 3; gw2", "sort_alg": "weight"}
+    rows = [carrier | {"attrs": "x", "state": 2, "flags": 4}, carrier | {"carrierid": "c\x07"}]
+    found = Reader().carriers(rows, {"gw1", "gw2"})
+    assert found == {"c1": (True, False, "W", [("gw1", 3), ("gw2", 1)], "x")}
 
 
 def test_a_gateway_that_opensips_was_asking_is_not_switched_off() -> None:
@@ -161,7 +166,7 @@ def test_a_gateway_that_opensips_was_asking_is_not_switched_off() -> None:
 
 
 def test_a_load_balancer_row_carries_what_its_scarcest_resource_does() -> None:
-    said = {"resource": "transc= 30; ;pstn=32;", "number": 3, "probing": ASKED_ALWAYS}
+    said = {"resource": "transc= 100; ;pstn=30;conf=32;", "number": 3, "probing": ASKED_ALWAYS}
     row = {"id": 3, "group_id": 2, "dst_uri": "sip:192.0.2.5", "resources": said["resource"]}
     assert one("load_balancer", row) == GatewayEntry("lb3", "sip:192.0.2.5", calls=30, **said)
 
@@ -169,13 +174,13 @@ def test_a_load_balancer_row_carries_what_its_scarcest_resource_does() -> None:
 @pytest.mark.parametrize(
     ("table", "row", "reason"),
     [
-        ("dispatcher", {**OPENSIPS, "destination": "sip:bad host"}, "is no SIP URI"),
+        ("dispatcher", {**OPENSIPS, "destination": "sip:a b"}, "destination 'sip:a b' is no SIP"),
         ("dispatcher", {**OPENSIPS, "weight": "fs://x"}, "FreeSWITCH"),
         ("dispatcher", {**OPENSIPS, "weight": "many"}, "many"),
         ("load_balancer", {"id": 7, "dst_uri": "sip:a", "resources": "a=fs://b"}, "FreeSWITCH"),
         ("load_balancer", {"id": 7, "dst_uri": "sip:a", "resources": "pstn"}, "pstn"),
         ("load_balancer", {"id": 7, "dst_uri": "sip:a", "resources": ""}, "name no capacity"),
-        ("load_balancer", {"id": 7, "dst_uri": "sip:a", "resources": "pstn=0"}, "pstn=0"),
+        ("load_balancer", {"id": 7, "dst_uri": "sip:a", "resources": "a=1;pstn=0"}, "pstn=0"),
         ("load_balancer", {"id": 7, "dst_uri": "sip:a", "resources": f"a={1 << 31}"}, "2147483648"),
         *(
             ("dr_gateways", {**GATEWAY, "id": 7, "gwid": name}, "no name")
@@ -184,7 +189,9 @@ def test_a_load_balancer_row_carries_what_its_scarcest_resource_does() -> None:
         ("dr_gateways", {**GATEWAY, "id": 7}, "there is another gateway gw1"),
         ("dr_gateways", {**GATEWAY, "id": 7, "address": "10.2.0.0/24"}, "10.2.0.0/24"),
         ("dr_gateways", {**GATEWAY, "id": 7, "strip": -1}, "strip -1"),
-        ("dr_gateways", {**GATEWAY, "id": 7, "strip": 1 << 31}, "strip '2147483648'"),
+        ("dr_gateways", {**GATEWAY, "id": 7, "strip": 1 << 30}, "strip '1073741824'"),
+        ("dispatcher", {**OPENSIPS, "priority": -1 << 31}, "priority '-2147483648'"),
+        ("dr_gateways", {**GATEWAY, "id": 7, "pri_prefix": "4.9E+3"}, "pri_prefix '4.9E+3'"),
         ("dr_gateways", {**GATEWAY, "id": 7, "probe_mode": 3}, "probe_mode 3"),
         ("dr_gateways", {**GATEWAY, "id": 7, "gwid": "b", "socket": "udp:eth0"}, "is no address"),
     ],
@@ -205,7 +212,7 @@ def test_a_gateway_that_another_node_calls_by_its_own_socket_is_called_by_ours()
     assert entry.socket == ""
     assert reader.mistakes == []
     (loss,) = reader.losses
-    assert "none of [listen] udp" in loss.reason
+    assert loss == ("dr_gateways", 1, "socket 'udp:192.0.2.7' is none of [listen] udp")
 
 
 @pytest.mark.parametrize(
@@ -274,6 +281,7 @@ def router(rules: list[dict[str, Any]], carriers: list[dict[str, Any]] | None = 
     domains = {"bob": "A.Example.", "carol": ""}
     users = reader.users(
         [{"username": name, "domain": domain, "groupid": 3} for name, domain in domains.items()]
+        + [{"username": "bob", "groupid": "4,5"}]  # which of them?
     )
     return Router(book, gateways, found, users, rules_from)
 
@@ -336,6 +344,7 @@ def test_a_list_loses_only_the_gateways_that_have_gone() -> None:
     rows = [
         {"ruleid": 5, "groupid": "0,", "prefix": "1", "gwlist": "gw9=5,gw1=3,#c2,#c1"},
         {"ruleid": 6, "groupid": " 0 ; 3000000000", "prefix": "1", "gwlist": "gw2", "priority": 7},
+        {"ruleid": 2, "groupid": "0", "prefix": "4", "gwlist": "gw2", "sort_alg": "W"},
         {"ruleid": 7, "groupid": ",", "prefix": "1", "gwlist": "gw2"},
         {"ruleid": 3, "groupid": "0", "prefix": "2", "gwlist": "gw9"},
         {"ruleid": 4, "groupid": "0", "prefix": "1", "gwlist": "gw1"},
@@ -349,6 +358,7 @@ def test_a_list_loses_only_the_gateways_that_have_gone() -> None:
         [["gw1", 1]],
         [["gw1", 3], ["#c1", 1]],
     ], "by priority, then by their numbers"
+    assert rules_from(rules.pop((0, b"4")))[0].order == "W"
     assert set(rules) == {(0, b"1"), (0, b"1" * LONGEST), (3_000_000_000, b"1")}
     assert reader.losses == [
         ("dr_carriers", 4, "gwlist names gw9, which there is not"),
@@ -391,9 +401,13 @@ def test_an_account_of_registrant_has_all_that_its_row_says() -> None:
         "state": 0,
     }
     reader = Reader()
-    wrong, cut = row | {"id": 5, "binding_params": "x"}, row | {"id": 6, "username": "4.93E+11"}
-    ((entry,),) = reader.groups("registrant", [row, wrong, cut]).values()
-    assert [mistake.row for mistake in reader.mistakes] == [5, 6]
+    uris = ("registrar", "proxy", "aor", "third_party_registrant", "binding_URI")
+    wrong = {"binding_params": "x", "username": "4.93E+11", "expiry": -1}
+    wrong |= dict.fromkeys(uris, "sip:a b")
+    rows = [row | {"id": at, name: wrong[name]} for at, name in enumerate(wrong, 5)]
+    ((entry,),) = reader.groups("registrant", [row, *rows]).values()
+    assert [mistake.row for mistake in reader.mistakes] == [each["id"] for each in rows]
+    assert (entry.enabled, one("registrant", row | {"state": 2}).enabled) == (True, False)
     usual = one("registrant", row | {"expiry": None, "proxy": None})
     assert (usual.register, usual.uri, usual.number) == (3_600, row["registrar"], 4)
     assert one("registrant", row | {"cluster_shtag": "vip"}).tag == "vip"
@@ -462,6 +476,7 @@ def test_the_rows_of_media_engines() -> None:
     assert nothing.reason == "socket names no engine"
     assert kamailio.reason == "no column 'socket'"
     assert len(reader.engines([{**rows[1], "id": n} for n in range(ENGINES + 1)])) == ENGINES
+    assert len(reader.engines([rows[1], *[rows[0]] * ENGINES])) == ENGINES - 1, "not half a row"
 
 
 def test_an_empty_table_is_a_set_of_nobody():

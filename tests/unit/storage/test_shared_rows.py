@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from sqlalchemy import text
 
+from proxy.registrar.binding import Binding
 from proxy.registrar.rows import OURS
 from proxy.storage.refusals import mark_of
 from proxy.storage.statements import HIGHEST
@@ -137,6 +138,7 @@ def test_a_refused_row_keeps_no_other_contact_out(tmp_path):
     assert node.write()
     assert contacts() == ["sip:good@192.0.2.7"]
     assert node.mirror.refused == {refused}
+    assert [event for event, _ in node.errors] == ["row refused"]
     network.register(node, "alice", False, "<sip:good@192.0.2.7>")
     assert contacts() == []
     assert node.mirror.refused == {refused}
@@ -183,3 +185,15 @@ def test_the_row_of_a_call_goes_with_the_one_that_takes_its_place():
     group.rows = [{"dlg_id": 8}]
     (both,) = group.pieces(DialogMirror.replaced(nobody, group))
     assert (both.deleted, both.rows) == (group.deleted, group.rows)
+
+
+def test_each_row_goes_with_what_it_replaces_and_removals_are_noted_without_any():
+    group = CommitGroup()
+    group.rows, group.deleted = [{"a": 1}, {"b": 2}], [{"identity": 7}, {"identity": 8}]
+    group.removed = [(b"alice", Binding(b"sip:a@h"))]
+    pieces = group.pieces({7: group.rows[1], 8: group.rows[0]})
+    assert [(each.removed, each.rows, each.deleted) for each in pieces] == [
+        (group.removed, [], []),
+        ([], [{"a": 1}], [{"identity": 8}]),
+        ([], [{"b": 2}], [{"identity": 7}]),
+    ]

@@ -2,33 +2,41 @@
 
 from __future__ import annotations
 
+import os
+import sqlite3
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
+from datetime import datetime
 from pathlib import Path
+from typing import Any
 
 import pytest
 from sqlalchemy import create_engine, event, text
 from sqlalchemy.exc import DBAPIError
 
+from proxy.limits import counters as ids
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.edit import Editor
 from proxy.registrar.layout import REMOVED
 from proxy.registrar.row_differences import NOTHING
 from proxy.registrar.rules import RegistrarRules
-from proxy.registrar.tombstones import tombstone_of
+from proxy.registrar.tombstones import all_of_them, tombstone_of
 from proxy.versions.hlc import HybridClock
 from tests.unit.workers.test_live_settings import with_one
+from tests.unit.workers.test_row_sharing import empty_database
 from workers.child import Child
 from workers.settings.sections import Config
+from workers.settings.value_types import Endpoint
 from workers.storage import location_mirror
 from workers.storage.database import Database
 from workers.storage.database_clock import DatabaseClock
 from workers.storage.followed_table import SPARE_NOTES
 from workers.storage.location_mirror import RETRY_S, LocationMirror
-from workers.storage.mirror import version_at
+from workers.storage.mirror import Mirror, default_domain, version_at
 from workers.storage.reachable import Unavailable
-from workers.storage.setup import create
+from workers.storage.row_writer import DELETED
 
 AOR = b"alice@example.com"
 NOW = int(time.time())
@@ -41,7 +49,7 @@ def make_mirror(
 ) -> Iterator[MakeMirror]:
     monkeypatch.setattr(Config, "replicates", lambda self, content: True)
     url = f"sqlite:///{tmp_path}/rows.db"
-    create(url)
+    (tmp_path / "rows.db").write_bytes(empty_database())
     databases: list[Database] = []
 
     def make() -> LocationMirror:
@@ -85,6 +93,31 @@ def contacts(mirror: LocationMirror) -> list[str]:
     return [row[0] for row in mirror.database.fetch(query)]
 
 
+def execute(mirror: Mirror, statement: str) -> list[Any]:
+    """Somebody else is at work in the database; the first column of what comes of it."""
+    with closing(sqlite3.connect(str(mirror.database.url.database))) as plain, plain:
+        return [row[0] for row in plain.execute(statement)]
+
+
+def put(mirror: LocationMirror, *bindings: Binding, key: bytes = AOR) -> None:
+    """The record is this now, and is written."""
+    assert commit_bindings(mirror.table, key, mirror.table.snapshot(key)[1], [*bindings])
+    mirror.note([key]), mirror.flush()
+
+
+def at(second: int, binding: Binding) -> Binding:
+    """As it was changed so long from now."""
+    binding.version, binding.modified = version_at(NOW + second), NOW + second
+    return binding
+
+
+def look_again(mirror: Mirror) -> None:
+    mirror.look_again()
+    while mirror.look_on():
+        pass
+    mirror.flush()
+
+
 def stored(child: Child) -> list[Binding]:
     payload = child.tables.location.snapshot(AOR)[0]
     return [] if payload is None else decode(payload)
@@ -111,7 +144,10 @@ def test_a_row_does_not_bring_back_what_was_removed(make_mirror, child, editor, 
     mirror.compare()
     commit_bindings(child.tables.location, AOR, 0, [phone(b"sip:a@h1", flow)])
     assert write(mirror) == ["sip:a@h1"]
-    assert editor.remove(AOR, NOW * 1_000)
+    if by_call_id:
+        assert editor.remove_contact(AOR, b"sip:a@h1", NOW, NOW * 1_000)
+    else:
+        assert editor.remove(AOR, NOW * 1_000)
     make_mirror().compare()
     assert [each.flags for each in stored(child)] == [REMOVED]
 
@@ -164,8 +200,7 @@ def test_a_removal_that_was_committed_late_is_heard_all_the_same(mirror, make_mi
     assert other.removals.news() == []
     assert editor.remove(AOR, NOW * 1_000)
     write(mirror)
-    earlier = text("UPDATE sipherd_removed SET noted_at = noted_at - 20")
-    mirror.database.transaction(lambda connection: connection.execute(earlier))
+    execute(mirror, "UPDATE sipherd_removed SET noted_at = noted_at - 20")
     assert [aor for aor, _ in other.removals.news()] == [AOR]
     assert other.removals.news() == [], "once"
 
@@ -191,7 +226,7 @@ def test_whom_another_node_removed_while_the_database_was_away_is_not_written_ag
     gone = tombstone_of(phone(b"sip:a@h1"), NOW, 8)
     gone.version = version_at(NOW + 2)
     mirror.database.transaction(lambda each: mirror.removals.write(each, [(AOR, gone)]))
-    mirror.database.transaction(lambda each: each.execute(text("DELETE FROM location")))
+    execute(mirror, "DELETE FROM location")
     while mirror.look_on():
         pass
     mirror.flush()
@@ -223,8 +258,7 @@ def test_where_removals_cannot_be_noted_phones_leave_all_the_same(
 ):
     editor.add(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
     write(mirror)
-    gone = text("DROP TABLE sipherd_removed")
-    mirror.database.transaction(lambda connection: connection.execute(gone))
+    execute(mirror, "DROP TABLE sipherd_removed")
     assert editor.remove(AOR, NOW * 1_000)
     assert write(mirror) == []
     usable = [mirror.removals.is_usable]
@@ -236,6 +270,8 @@ def test_where_removals_cannot_be_noted_phones_leave_all_the_same(
         usable.append(mirror.removals.is_usable)
     assert usable == [False, False, True], "the table is made anew"
     assert sum("removals not shared" in line for line in lines) == 1
+    execute(mirror, "DROP TABLE sipherd_removed"), mirror.hear()
+    assert sum("removals not shared" in line for line in lines) == 2
 
 
 def test_who_loses_against_another_server_notes_its_removals_the_second_time(mirror, editor):
@@ -258,14 +294,20 @@ def test_who_loses_against_another_server_notes_its_removals_the_second_time(mir
 def test_a_removal_is_noted_for_as_long_as_the_contact_could_have_lasted(make_mirror, child):
     mirror = make_mirror()
     child.config = with_one(child.config, "registrar", "max_expires", 20_000)  # by a reload
-    lasting = child.config.longest_registration
+    lasting, began = child.config.longest_registration, int(time.time())
+    mirror.clock.read = lambda _: began
     mirror.removals.prepare()
     note = text("INSERT INTO sipherd_removed VALUES (:id, x'00', x'00', 1, :noted_at)")
     for number, age in enumerate((lasting - 60, lasting + 60)):
-        values = {"id": number, "noted_at": int(time.time()) - age}
+        values = {"id": number, "noted_at": began - age}
         mirror.database.transaction(lambda each, values=values: each.execute(note, values))
     mirror.compare()
     assert mirror.database.fetch(text("SELECT id FROM sipherd_removed")) == [(0,)]
+    for seconds, left in ((30, [0]), (120, [])):  # they are gone through once a minute
+        execute(mirror, "UPDATE sipherd_removed SET noted_at = 1")
+        mirror.clock.read = lambda _, seconds=seconds: began + seconds
+        mirror.hear()
+        assert execute(mirror, "SELECT id FROM sipherd_removed") == left
 
 
 @pytest.mark.parametrize("by_call_id", [False, True])
@@ -278,8 +320,7 @@ def test_contacts_that_their_calls_tell_apart_are_loaded_apart(make_mirror, chil
     commit_bindings(table, AOR, 0, [first, second] if by_call_id else [first])
     assert len(write(mirror)) == 1 + by_call_id
     if not by_call_id:
-        other = text("UPDATE location SET callid = 'another'")
-        mirror.database.transaction(lambda connection: connection.execute(other))
+        execute(mirror, "UPDATE location SET callid = 'another'")
     else:
         table.commit(AOR, table.snapshot(AOR)[1], None, 0, 0)
     make_mirror().compare()
@@ -289,8 +330,7 @@ def test_contacts_that_their_calls_tell_apart_are_loaded_apart(make_mirror, chil
 def test_a_row_in_plain_letters_is_deleted_with_its_phone(mirror, child):
     """The database refuses others."""
     judge = "WHEN NEW.user_agent LIKE '%ü%' BEGIN SELECT RAISE(ABORT, 'no'); END"
-    trigger = text(f"CREATE TRIGGER judge BEFORE INSERT ON location {judge}")
-    mirror.database.transaction(lambda connection: connection.execute(trigger))
+    execute(mirror, f"CREATE TRIGGER judge BEFORE INSERT ON location {judge}")
     table, spoken = child.tables.location, phone(b"sip:a@h1")
     spoken.user_agent = "Büro".encode()
     commit_bindings(table, AOR, 0, [spoken])
@@ -327,7 +367,7 @@ def test_many_records_are_gone_through_in_parts_with_signs_of_life(
     assert mirror.compare() == 5
     assert seen == [(5, 2), (5, 4), (5, 5), (0, 5), (0, 5), (2, 5), (4, 5), (5, 5)]
     mirror.flush()
-    mirror.database.transaction(lambda each: each.execute(text("DELETE FROM location")))
+    execute(mirror, "DELETE FROM location")
     mirror.look_again()
     assert [mirror.look_on(), mirror.look_on(), len(mirror.pending)] == [True, True, 2]
     del mirror.known[[*mirror.known][2]]  # it has run out meanwhile
@@ -373,8 +413,7 @@ def test_a_phone_that_registers_in_the_same_instant_is_not_lost_nor_is_the_news(
         gone.version = version_at(NOW + 2)
         mirror.database.transaction(lambda each: mirror.removals.write(each, [(AOR, gone)]))
     else:
-        deleted = text("DELETE FROM location WHERE contact = 'sip:a@h'")
-        mirror.database.transaction(lambda each: each.execute(deleted))
+        execute(mirror, "DELETE FROM location WHERE contact = 'sip:a@h'")
         monkeypatch.setattr("workers.storage.mirror.left_since", lambda *_: version_at(NOW + 2))
     mirror.compare()
     written = write(mirror)
@@ -399,8 +438,7 @@ def test_a_row_that_meets_a_record_that_somebody_holds_is_named_and_stays(
 
 @pytest.mark.parametrize("is_new", [False, True])
 def test_notes_of_removals_that_cannot_be_read_are_done_without(mirror, make_mirror, lines, is_new):
-    other = text("ALTER TABLE sipherd_removed RENAME COLUMN id TO other")
-    mirror.database.transaction(lambda connection: connection.execute(other))
+    execute(mirror, "ALTER TABLE sipherd_removed RENAME COLUMN id TO other")
     mirror = make_mirror() if is_new else mirror
     for _ in range(2):
         mirror.compare() if is_new else mirror.hear()
@@ -415,3 +453,183 @@ def test_times_beside_rows_of_opensips_are_those_of_this_machine(tokyo, is_local
     clock.is_local = is_local
     assert clock.as_time(7) == f"1970-01-01 {written}"
     assert clock.as_seconds(clock.as_time(7)) == 7
+
+
+def test_rows_are_written_in_order_and_refreshed_in_part_unless_others_write_to_them(
+    mirror, monkeypatch
+):
+    """Two nodes that take their locks in one order cannot wait for each other."""
+    keys, table = [b"u%d@example.com" % number for number in range(DELETED + 1)], mirror.table
+    execute(mirror, "CREATE TABLE seen (name, number)")
+    events = [(each, "location", "contact_id") for each in ("INSERT", "UPDATE", "DELETE")]
+    for change, name, number in (*events, ("INSERT", "sipherd_removed", "id")):
+        row = "OLD" if change == "DELETE" else "NEW"
+        note = f"BEGIN INSERT INTO seen VALUES ('{name}', {row}.{number}); END"
+        execute(mirror, f"CREATE TRIGGER {change}_{name} AFTER {change} ON {name} {note}")
+
+    def is_written_whole(binding: Binding) -> bool:
+        execute(mirror, "UPDATE location SET user_agent = 'old'")
+        execute(mirror, "DELETE FROM seen")
+        for key in keys:
+            commit_bindings(table, key, table.snapshot(key)[1], [binding])
+        mirror.note(keys), mirror.flush()
+        for name in ("location", "sipherd_removed"):
+            numbers = execute(mirror, f"SELECT number FROM seen WHERE name = '{name}'")
+            assert numbers == sorted(numbers)
+        return "old" not in execute(mirror, "SELECT user_agent FROM location")
+
+    found = [is_written_whole(at(second, phone(b"sip:a@h"))) for second in (1, 2, 3)]
+    execute(mirror, "UPDATE location SET kv_store = NULL WHERE username = 'u1'")
+    now = time.monotonic()
+    monkeypatch.setattr(time, "monotonic", lambda: now)
+    found += [is_written_whole(at(second, phone(b"sip:a@h"))) for second in (4, 5)]
+    now += 20
+    found.append(is_written_whole(at(6, phone(b"sip:a@h"))))
+    assert found == [True, False, False, True, True, False]
+    assert is_written_whole(at(7, tombstone_of(phone(b"sip:a@h"), NOW, 7))), "all are gone"
+    counted = (ids.STORAGE_ROWS_WRITTEN, ids.STORAGE_FAILURES, ids.STORAGE_COMPARISONS)
+    assert [*map(mirror.counters.get, counted)] == [6 * len(keys), 0, 1]
+
+
+def test_each_removal_is_heard_and_all_of_them_when_everything_is_compared(mirror, make_mirror):
+    other, bob = make_mirror(), b"bob@example.com"
+    other.compare()
+    for second in (1, 2):
+        for key in (AOR, bob):
+            gone = [tombstone_of(phone(each), NOW, 7) for each in (b"sip:a@h", b"sip:b@h")]
+            put(mirror, *(at(second, each) for each in gone), key=key)
+        assert sorted(key for key, _ in other.removals.news()) == [AOR, AOR, bob, bob]
+    other.removals.prepare()
+    assert len(other.removals.news()) == 4
+    execute(mirror, "UPDATE sipherd_removed SET noted_at = noted_at - 100, version = 1")
+    assert other.removals.news() == [], "old ones are not read each second"
+    put(mirror), put(mirror, at(0, phone(b"sip:a@h")), key=bob)
+    other.compare()
+    assert other.table.snapshot(AOR)[0] is None, "who is not here leaves nothing"
+    assert all(each.flags & REMOVED for each in decode(other.table.snapshot(bob)[0]))
+
+
+@pytest.mark.parametrize(
+    ("user", "has_index"), [(b"a" * 70, True), (b"\xfc", True), (b"alice", False)]
+)
+def test_who_removes_all_contacts_removes_those_that_other_nodes_had_written_before(
+    mirror, make_mirror, user, has_index
+):
+    """But a large table is not searched for them."""
+    if not has_index:
+        execute(mirror, "DROP INDEX username_domain_idx")
+    other, key, (gone,) = make_mirror(), user + b"@example.com", all_of_them()
+    other.compare()
+    put(mirror, at(0, phone(b"sip:before@h")), at(2, phone(b"sip:later@h")), key=key)
+    put(mirror, at(0, phone(b"sip:namesake@h")), key=user + b"@b.example")
+    put(other, at(1, tombstone_of(gone, NOW, 8)), key=key)
+    assert contacts(mirror) == ["sip:before@h", "sip:later@h", "sip:namesake@h"][has_index:]
+
+
+@pytest.mark.parametrize("left", [[], [tombstone_of(phone(b"sip:a@h"), NOW, 7)]])
+def test_what_a_row_says_to_opensips_alone_stays_until_the_phone_leaves(mirror, left):
+    put(mirror, at(0, phone(b"sip:a@h")))
+    execute(mirror, "UPDATE location SET attr = 'theirs'"), mirror.compare()
+    put(mirror, at(1, phone(b"sip:a@h")))
+    assert execute(mirror, "SELECT attr FROM location") == ["theirs"]
+    put(mirror, *(at(2, each) for each in left)), put(mirror, at(3, phone(b"sip:a@h")))
+    assert execute(mirror, "SELECT attr FROM location") == [None]
+
+
+@pytest.mark.parametrize(
+    ("contact", "ours", "theirs", "then"),
+    [  # this server has started at -100
+        (b"sip:a@h", -200, -300, [-100]),
+        (b"sip:a@h", -200, -50, [-50]),
+        (b"sip:a@h", -200, -200, [-200]),
+        (b"sip:a@h", -50, -300, [-50]),
+        (b"sip:b@h", -200, -300, [-300, -200]),
+    ],
+)
+def test_a_row_of_opensips_is_later_than_what_is_from_before_the_start(
+    tokyo, mirror, make_mirror, child, contact, ours, theirs, then
+):
+    put(mirror, at(theirs, phone(b"sip:a@h")))
+    written = time.strftime("%F %T", time.localtime(NOW + theirs))
+    assert execute(mirror, "SELECT last_modified FROM location") == [written]
+    execute(mirror, "UPDATE location SET kv_store = NULL")
+    commit_bindings(mirror.table, AOR, mirror.table.snapshot(AOR)[1], [at(ours, phone(contact))])
+    child.tables.slots.claim(0, os.getpid(), "supervisor", NOW - 100)
+    (started := make_mirror()).compare()
+    assert sorted(each.version for each in stored(child)) == [version_at(NOW + n) for n in then]
+    assert (mirror.clock.is_local, started.clock.is_local) == (False, True)
+
+
+def test_a_damaged_record_deletes_no_row_and_is_replaced_by_one_put_in_by_hand(mirror, child):
+    put(mirror, at(0, phone(b"sip:a@h")))
+    mirror.table.commit(AOR, mirror.table.snapshot(AOR)[1], b"damaged", 0, 0)
+    assert write(mirror) == ["sip:a@h"]
+    by_hand = "contact_id = 0, kv_store = NULL, last_modified = '1900-01-01 00:00:01'"
+    execute(mirror, f"UPDATE location SET {by_hand}"), mirror.compare()
+    assert [each.contact for each in stored(child)] == [b"sip:a@h"]
+
+
+@pytest.mark.parametrize("change", ["contact_id = 7", "kv_store = NULL"])
+def test_a_node_that_comes_back_knows_its_rows_by_their_number_or_version(
+    make_mirror, child, monkeypatch, change
+):
+    child.config = with_one(child.config, "registrar", "match_call_id", True)
+    child.config = with_one(child.config, "storage", "use_domain", False)
+    monkeypatch.setattr("workers.storage.mirror.left_since", lambda *_: version_at(NOW))
+    mirror, there = make_mirror(), at(-9, phone(b"sip:a@h"))
+    there.version += 1
+    put(mirror, there)
+    execute(mirror, f"UPDATE location SET {change}")
+    mirror.compare()
+    assert (write(mirror), mirror.table.count) == (["sip:a@h"], 1)
+    put(mirror, there, at(-8, phone(b"sip:b@h")))  # another node tells of it only now
+    assert contacts(mirror) == ["sip:a@h", "sip:b@h"]
+
+
+def test_each_contact_of_a_user_is_looked_at_again_by_itself(mirror, make_mirror, child):
+    first = [at(-9 + n, phone(b"sip:%d@h" % n)) for n in range(3)]
+    put(mirror, *first)
+    execute(mirror, "DELETE FROM location WHERE contact = 'sip:0@h'"), look_again(mirror)
+    assert (len(contacts(mirror)), mirror.counters.get(ids.STORAGE_ROWS_WRITTEN)) == (3, 3 + 1)
+    (other := make_mirror()).compare()
+    theirs, ours = at(-2, phone(b"sip:1@h")), at(-1, phone(b"sip:2@h"))
+    theirs.origin = 8
+    put(other, first[0], theirs, first[2])
+    commit_bindings(mirror.table, AOR, mirror.table.snapshot(AOR)[1], [*first[:2], ours])
+    look_again(mirror)
+    assert [(each.origin, each.modified - NOW) for each in stored(child)] == [
+        (7, -9),
+        (8, -2),
+        (7, -1),
+    ]
+    assert sum(
+        f"{ours.version:x}" in each for each in execute(mirror, "SELECT kv_store FROM location")
+    )
+
+
+def test_a_node_alone_believes_a_row_that_is_some_hours_ahead(make_mirror, child, monkeypatch):
+    monkeypatch.setattr(Config, "replicates", lambda *_: False)
+    mirror = make_mirror()
+    put(mirror, at(80_000, phone(b"sip:a@h")))
+    commit_bindings(mirror.table, AOR, mirror.table.snapshot(AOR)[1], []), mirror.compare()
+    assert [each.version for each in stored(child)] == [version_at(NOW + 80_000)]
+
+
+def test_a_database_that_is_set_aside_is_forgotten_and_one_of_opensips_2_given_up(mirror):
+    put(mirror, phone(b"sip:a@h")), mirror.note([AOR]), mirror.look_again(), mirror.set_aside()
+    assert (mirror.current, mirror.known, mirror.pending, mirror.look_on()) == (
+        False,
+        {},
+        {},
+        False,
+    )
+    with pytest.raises(Unavailable, match="is a date"):
+        mirror.take_over([{"expires": datetime(2020, 1, 1)}])
+
+
+def test_without_a_domain_rows_are_of_the_first_address(child):
+    listeners = (Endpoint("::1", 5060), Endpoint("127.0.0.1", 5060))
+    child.config = with_one(
+        with_one(child.config, "node", "domains", ()), "listen", "udp", listeners
+    )
+    assert default_domain(child) == b"[::1]"

@@ -8,7 +8,9 @@ import queue
 import sqlite3
 import time
 from contextlib import closing
+from functools import cache
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 from typing import Any
 
@@ -17,7 +19,7 @@ import pytest
 from proxy.routing.auth.answer_cache import FOUND
 from proxy.routing.auth.user_questions import AliasQuestion, UrisQuestion
 from proxy.storage.kinds import Kind, StorageQuery
-from proxy.storage.provisioned import BUCKETS, number_of
+from proxy.storage.provisioned import BUCKETS, bucket_of, number_of
 from proxy.storage.row_messages import Answer, decode, encode_answer, encode_root
 from tests.unit.workers.test_live_settings import with_one
 from workers.cached_answers import cache_of, kept_under
@@ -28,15 +30,24 @@ from workers.mailbox import Mailbox
 from workers.settings.sections import Config
 from workers.storage import provisioning
 from workers.storage.database import BadStatement
+from workers.storage.provisioned_table import ProvisionedTable
 from workers.storage.provisioning import EVERYBODY, WAITING, Provisioning, RowThread, _traces
 from workers.storage.reachable import Unavailable
 from workers.storage.row_readers import MANY, RowReaders
+from workers.storage.row_writer import parts
 from workers.storage.setup import create
 from workers.storage.subscribers import add_user
-from workers.supervisor.resources import ORDERS_BYTES
 from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS
 
 TABLES = ("subscriber", "domain")
+
+
+@cache
+def empty_database() -> bytes:
+    """The file of a database with empty tables."""
+    with TemporaryDirectory() as folder:
+        create(f"sqlite:///{folder}/empty.db")
+        return Path(folder, "empty.db").read_bytes()
 
 
 class Side:
@@ -44,9 +55,10 @@ class Side:
 
     def __init__(self, child: Child, folder: Path, number: int, *tables: str) -> None:
         self.number, self.url = number, f"sqlite:///{folder}/{number}.db"
-        create(self.url)
+        if not (file := folder / f"{number}.db").exists():
+            file.write_bytes(empty_database())
         child = copy.copy(child)
-        storage = child.config.storage.model_copy(update={"urls": (self.url,)})
+        storage = child.config.storage.model_copy(update={"urls": (self.url, "sqlite://")})
         node = child.config.node.model_copy(update={"id": number})
         child.config = child.config.model_copy(update={"storage": storage, "node": node})
         self.heard: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()
@@ -145,11 +157,12 @@ def test_when_a_node_tells_what_it_has_and_when_it_asks(child, tmp_path, monkeyp
         (105.0, other, False, [0]),  # it was lost
         (105.0, part, False, [77]),
         (105.0, other, False, []),
-        (105.0, last, False, []),
-        (164.0, other, True, []),  # it has had nothing for us
-        (165.0, other, False, [0]),
-        (165.0, last, False, []),
-        (165.0, third, False, [0]),  # but now it may
+        (108.0, other, True, [0]),  # the rest was lost
+        (108.0, last, False, []),
+        (167.0, other, True, []),  # it has had nothing for us
+        (168.0, other, False, [0]),
+        (168.0, last, False, []),
+        (168.0, third, False, [0]),  # but now it may
     ):
         clock.monotonic = lambda second=second: second
         side.heard.put((2, heard)), side.thread._turn()
@@ -157,12 +170,30 @@ def test_when_a_node_tells_what_it_has_and_when_it_asks(child, tmp_path, monkeyp
         assert [said[0] for node, said in told if node == 2] == asks, second
         assert len(told) - len(asks) == tells, second
         side.said.clear()
-    add_user(side.url, "alice", "example.com", "example.com", "secret")
-    for second, said in ((165.5, 0), (166.0, 2), (166.5, 0)):  # it looks once a second
+    for second, said in ((168.5, 0), (169.0, 2), (169.5, 0), (170.0, 2)):  # it looks once a second
+        in_database(side, f"INSERT INTO domain (domain) VALUES ('{second}')")
         clock.monotonic = lambda second=second: second
         side.heard.put((2, b"?")), side.thread._turn()
         assert len(side.said) == said
         side.said.clear()
+
+
+def test_a_thread_rests_until_something_is_due_and_longer_after_a_long_look(
+    child, tmp_path, monkeypatch
+):
+    thread, clock, waits = Side(child, tmp_path, 1).thread, [100.0], []
+    monkeypatch.setattr(provisioning, "time", SimpleNamespace(monotonic=lambda: clock[-1]))
+
+    def wait(timeout: float) -> tuple[int, bytes]:
+        waits.append(timeout), clock.append(clock[-1] + min(timeout, 3))
+        return 2, b"?"
+
+    thread._heard, took = SimpleNamespace(get=wait), iter((0.0, 2.0, 0.0))
+    thread._rows.look = lambda _: clock.append(clock[-1] + next(took))
+    for _ in range(6):
+        thread._turn()
+    thread._rest(5.0)
+    assert waits == [1, 0, 2, 2, 2, 1, 5, 2]
 
 
 def test_a_thread_outlives_the_troubles_of_its_database(child, tmp_path, lines):
@@ -217,14 +248,13 @@ def test_a_row_that_was_changed_on_one_node_is_changed_in_its_place_on_the_other
 def test_what_cannot_be_shared_keeps_no_other_row_out(child, tmp_path, lines):
     """A table that has no key or is missing, a row that is refused, and one that is too long."""
     one, other = (Side(child, tmp_path, number, "keyless", "domain") for number in (1, 2))
-    judge = "WHEN NEW.domain = 'bad' BEGIN SELECT RAISE(ABORT, 'no'); END"
+    judge = "WHEN NEW.domain LIKE 'bad%' BEGIN SELECT RAISE(ABORT, 'no'); END"
     in_database(other, f"CREATE TRIGGER judge BEFORE INSERT ON domain {judge}")
     in_database(one, "CREATE TABLE keyless (name TEXT)")
     in_database(other, "CREATE TABLE keyless (name TEXT PRIMARY KEY)")
     in_database(other, "INSERT INTO keyless VALUES ('nowhere else')")
-    rows = (
-        "('a.example', ''), ('bad', ''), ('long', printf('%.*c', 131072, 'x')), ('z.example', '')"
-    )
+    rows = "('a.example', ''), ('bad', ''), ('long', printf('%.*c', 131072, 'x')), ('bad too', '')"
+    rows += ", ('z.example', '')"
     in_database(one, f"INSERT INTO domain (domain, attrs) VALUES {rows}")
     talk(one, other)
     other.thread._futile.clear()  # as a minute later
@@ -233,12 +263,15 @@ def test_what_cannot_be_shared_keeps_no_other_row_out(child, tmp_path, lines):
     found = in_database(other, "SELECT domain FROM domain ORDER BY domain")
     assert found == [("a.example",), ("z.example",)]
     told = [line.partition(": row not shared table=")[2][:7] for line in lines]
-    assert sorted(filter(None, told)) == ["domain ", "domain ", "keyless"]
+    assert sorted(filter(None, told)) == ["domain "] * 3 + ["keyless"]
+    (taken,) = (each["domain"] for each in other.changes if "domain" in each)
+    assert sorted(taken) == [["a.example"], ["z.example"]]
 
 
 def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatch):
     for name in ("provisioning.PAGE", "provisioned_table.PAGE"):
         monkeypatch.setattr(f"workers.storage.{name}", 4)
+    monkeypatch.setattr(provisioning, "parts", lambda some, most=50: parts(some, most))
     monkeypatch.setattr(provisioning, "MESSAGE_BYTES", 4_000)  # so it takes several answers
     one, other = Side(child, tmp_path, 1, "domain"), Side(child, tmp_path, 2, "domain")
     numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 81)"
@@ -247,8 +280,8 @@ def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatc
     assert in_database(other, "SELECT COUNT(*) FROM domain") == [(81,)]
     for side in (one, other):
         assert sum(len(each["domain"]) for each in side.changes) == 81
-    started = Side(child, tmp_path, 1, "domain")
-    assert started.thread._rows.known.tables == one.thread._rows.known.tables
+        started = Side(child, tmp_path, side.number, "domain")
+        assert started.thread._rows.known.tables == side.thread._rows.known.tables
 
 
 @pytest.fixture
@@ -263,9 +296,10 @@ def config(config: Config) -> Config:
 def test_whoever_remembers_a_row_has_it_read_anew(child):
     asked: list[Any] = []
     readers = RowReaders(child, SimpleNamespace(ask=asked.append))  # type: ignore[arg-type]
+    child.tables.shards.spread([1])
     readers.changed({"domain": [["new.example"]], "address": [["1"]], "rtpengine": [["1"]]})
     readers.changed({"dialplan": [["1"]]})
-    told = [data for *_, data in child.tables.inbox(0).pop(9)]
+    told = [data for *_, data in child.tables.inbox(1).pop(9)]
     lists = (DOMAINS, ADDRESSES, DIALPLAN)
     assert sorted(told) == [bytes((InternalMessage.RELOAD_LIST, number)) for number in lists]
     assert not asked
@@ -306,30 +340,33 @@ def test_what_is_cached_of_other_names_goes_with_their_rows(child, table, kind):
     assert [answers.is_fresh(answers.look(key), now) for key in keys] == [False, True]
 
 
-@pytest.mark.parametrize("is_filled_anew", [False, True])
-def test_a_table_that_is_suddenly_empty_is_waited_for(child, tmp_path, lines, is_filled_anew):
+@pytest.mark.parametrize(
+    ("steps", "waits"),
+    [  # the second, how many rows are there and what they say, and how many changes are told
+        ([(1, 49, 0, 21), (2, 49, 1, 49), (3, 25, 1, 24)], 0),
+        ([(1, 1, 0, 0), (2, 1, 1, 1), (60, 1, 1, 0), (61, 1, 1, 69), (62, 1, 1, 0)], 1),
+        ([(1, 30, 0, 0), (61, 30, 0, 40), (62, 0, 0, 0), (121, 0, 0, 0), (122, 0, 0, 30)], 2),
+        ([(1, 0, 0, 0), (60, 70, 0, 0), (61, 0, 0, 0), (120, 0, 0, 0), (121, 0, 0, 70)], 2),
+    ],
+)
+def test_a_table_that_is_suddenly_empty_is_waited_for(child, tmp_path, lines, steps, waits):
     """Many fill a table anew: no other node may lose its users meanwhile."""
-    one, now = Side(child, tmp_path, 1), wall_ms()
-    add_user(one.url, "stays", "example.com", "example.com", "secret")
-    rows = [(f"u{number}", "example.com") for number in range(21)]
-
-    insert = "INSERT INTO subscriber (username, domain) VALUES (?, ?)"
-    delete = "DELETE FROM subscriber WHERE (username, domain) = (?, ?)"
-    again, changed = insert if is_filled_anew else "", []
-    for second, statement in ((0, insert), (1, delete), (60, again), (61, ""), (62, "")):
-        if statement:
-            with closing(sqlite3.connect(tmp_path / "1.db")) as database, database:
-                database.executemany(statement, rows)
-        found = one.thread._rows.look(now + second * 1_000)
-        changed.append(len(found.get("subscriber", ())))
-    assert changed == ([22, 0, 0, 0, 0] if is_filled_anew else [22, 0, 0, 21, 0])
-    assert sum("many rows are gone table=subscriber rows=21" in line for line in lines) == 1
+    side, now, before = Side(child, tmp_path, 1, "domain"), wall_ms(), None
+    for second, count, said, told in [(0, 70, 0, 70), *steps]:
+        if (count, said) != before:
+            in_database(side, "DELETE FROM domain")
+            if rows := ", ".join(f"({n}, 'd{n}', '{said}')" for n in range(count)):
+                in_database(side, f"INSERT INTO domain (id, domain, attrs) VALUES {rows}")
+        before = count, said
+        assert len(side.thread._rows.look(now + second * 1_000).get("domain", ())) == told, second
+    assert sum("many rows are gone table=domain rows=" in line for line in lines) == waits
 
 
 @pytest.mark.parametrize("is_new", [False, True])
 def test_what_was_written_in_the_last_seconds_may_be_written_again_unseen(is_new):
     """MariaDB tells when a table was written to in whole seconds."""
     rows = [SimpleNamespace(table_name="domain", update_time="09:00:07", is_new=is_new)]
+    rows.append(SimpleNamespace(table_name="uri", update_time=None, is_new=None))
     found = SimpleNamespace(all=lambda: rows)
     dialect = SimpleNamespace(name="mysql", is_mariadb=True)
     connection: Any = SimpleNamespace(dialect=dialect, execute=lambda *_: found)
@@ -342,8 +379,8 @@ def pass_on(one: Side, other: Side) -> dict[str, Any]:
     return rows.take(one.thread._rows.answer(0, rows.known.sums))
 
 
-def look(side: Side, later_s: int = 0) -> dict[str, Any]:
-    found = side.thread._rows.look(wall_ms() + later_s * 1_000)
+def look(side: Side, now_ms: int = 0) -> dict[str, Any]:
+    found = side.thread._rows.look(now_ms or wall_ms())
     return {table: sorted(keys) for table, keys in found.items()}
 
 
@@ -386,9 +423,10 @@ def test_what_is_written_during_a_look_and_undone_after_it_is_undone(child, tmp_
     assert look(side) == {"domain": [["a"]]}
 
 
-@pytest.mark.parametrize(("records", "letters"), [(3_000, 0), (40, 5_000)])
-def test_each_answer_passes_between_processes(child, tmp_path, records, letters):
+@pytest.mark.parametrize(("records", "letters"), [(100, 0), (20, 300)])
+def test_each_answer_passes_between_processes(child, tmp_path, monkeypatch, records, letters):
     """Many removals, which have no rows, or a few long rows."""
+    monkeypatch.setattr(provisioning, "MESSAGE_BYTES", 2_000)
     side, keys = Side(child, tmp_path, 1, "domain"), [[f"{n}.example"] for n in range(records)]
     rows = side.thread._rows
     if letters:
@@ -397,10 +435,12 @@ def test_each_answer_passes_between_processes(child, tmp_path, records, letters)
     look(side)
     if not letters:
         rows._note("domain", [(key, number_of("domain", key), 0) for key in keys], wall_ms())
-    answers = [rows.answer(0, [1] * BUCKETS)]
+    full = {bucket_of(number) for number in rows.known.tables["domain"]}
+    theirs = [int(bucket in full) for bucket in range(BUCKETS)]
+    answers = [rows.answer(0, theirs)]
     while answers[-1].following:
-        answers.append(rows.answer(answers[-1].following, [1] * BUCKETS))
-    assert max(len(encode_answer(0, each)) for each in answers) < ORDERS_BYTES // 2
+        answers.append(rows.answer(answers[-1].following, theirs))
+    assert max(len(encode_answer(0, each)) for each in answers) < 3_000
     assert sorted(record.key for each in answers for record in each.records) == sorted(keys)
 
 
@@ -409,3 +449,122 @@ def test_a_number_is_changed_though_python_hashes_both_alike(child, tmp_path):
     in_database(side, "INSERT INTO dr_rules (groupid, prefix, priority) VALUES ('0', '49', -1)")
     look(side), in_database(side, "UPDATE dr_rules SET priority = -2")
     assert look(side) == {"dr_rules": [["49", "0"]]}
+
+
+def test_several_rows_of_one_key_become_more_others_and_fewer(child, tmp_path):
+    one, other = (Side(child, tmp_path, number, "dr_rules") for number in (1, 2))
+    new = "INSERT INTO dr_rules (ruleid, groupid, prefix, priority)"
+    query = "SELECT groupid, priority, gwlist FROM dr_rules ORDER BY 1, 2"
+    look(other)
+    for statement in (
+        f"{new} VALUES (1, '0', '49', 1), (2, '1', '49', 1)",
+        f"{new} SELECT ruleid + 5000, groupid, prefix, 2 FROM dr_rules",  # in another page
+        f"{new} SELECT ruleid + 9000, groupid, prefix, 3 FROM dr_rules",
+        "UPDATE dr_rules SET gwlist = 'a' WHERE priority = 1",
+        "DELETE FROM dr_rules WHERE priority > 1",
+    ):
+        in_database(one, statement)
+        assert look(one) == {"dr_rules": [["49", "0"], ["49", "1"]]}
+        pass_on(one, other)
+        assert (in_database(other, query), look(other)) == (in_database(one, query), {})
+
+
+@pytest.mark.parametrize(
+    ("keys", "second"),
+    [
+        ("PRIMARY KEY (name)", ["b"]),
+        ("PRIMARY KEY (site, name)", ["7", "b"]),
+        ("PRIMARY KEY (name), UNIQUE (binding_URI), UNIQUE (name, site)", ["sip:b"]),
+    ],
+)
+def test_a_table_of_ones_own_is_known_by_its_keys(child, tmp_path, monkeypatch, keys, second):
+    """PostgreSQL makes small letters of a column's name."""
+    monkeypatch.setattr("workers.storage.provisioned_table.PAGE", 2)
+    one, other = (Side(child, tmp_path, number, "own") for number in (1, 2))
+    name = "name TEXT DEFAULT (hex(randomblob(9)))"
+    made = f"CREATE TABLE own (site INTEGER, {name}, binding_URI TEXT, note TEXT, {keys})"
+    in_database(one, made), in_database(other, made.lower()), look(other)
+    rows = ", ".join(f"(7, '{each}', 'sip:{each}', CAST(x'fc' AS TEXT))" for each in "abc")
+    in_database(one, f"INSERT INTO own VALUES {rows}"), look(one), pass_on(one, other)
+    in_database(one, "UPDATE own SET note = 'new' WHERE name = 'b'")
+    assert look(one) == pass_on(one, other) == {"own": [second]}
+    found = in_database(other, "SELECT binding_URI, note FROM own ORDER BY 1")
+    assert found == [("sip:a", "\ufffd"), ("sip:b", "new"), ("sip:c", "\ufffd")]
+
+
+def test_a_table_that_cannot_be_shared_is_named_each_time_that_it_becomes_so(
+    child, tmp_path, lines
+):
+    side, told = Side(child, tmp_path, 1, "dr_groups"), []
+    key, both = "id INTEGER PRIMARY KEY", "username, domain"
+    for columns in (both, both, f"{key}, {both}", f"{key}, username", f"{key}, {both}", ""):
+        in_database(side, "DROP TABLE dr_groups")
+        if columns:
+            in_database(side, f"CREATE TABLE dr_groups ({columns})")
+        look(side), told.append(sum("row not shared table=dr_groups" in line for line in lines))
+    assert told == [1, 1, 1, 2, 2, 3]
+
+
+def test_whose_row_wins(child, tmp_path):
+    sides = [Side(child, tmp_path, number, "domain") for number in (1, 2)]
+    in_database(sides[0], "ALTER TABLE domain ADD COLUMN more DEFAULT 'here alone'")
+
+    def write(side: Side, text: str) -> None:
+        in_database(side, f"REPLACE INTO domain (domain, attrs) VALUES ('a', '{text}')")
+
+    def agreed(now_ms: int) -> str:
+        for side in sides:
+            look(side, now_ms)
+        pass_on(*sides), pass_on(*sides[::-1])
+        assert [look(side) for side in sides] == [{}, {}]
+        assert len({side.thread._rows.known.root for side in sides}) == 1
+        one, other = (in_database(side, "SELECT attrs FROM domain") for side in sides)
+        assert one == other
+        return one[0][0] if one else ""
+
+    write(sides[0], "one"), write(sides[1], "two")
+    assert agreed(1_000) == "one", "at first that of the lowest id"
+    third = Side(child, tmp_path, 3, "domain")
+    assert (look(third), pass_on(sides[1], third)) == ({}, {"domain": [["a"]]})
+    assert third.thread._rows.known.root == sides[0].thread._rows.known.root
+    write(sides[1], "while it was stopped")
+    sides[1] = Side(child, tmp_path, 2, "domain")
+    assert agreed(2_000) == "while it was stopped"
+    write(sides[0], "one"), write(sides[1], "two")
+    assert agreed(3_000) in ("one", "two"), "in the same instant"
+    write(sides[0], "later")
+    assert agreed(4_000) == "later"
+    write(sides[0], "still later")
+    assert agreed(5_000) == "still later"
+    in_database(sides[1], "DELETE FROM domain")
+    sides[1] = Side(child, tmp_path, 2, "domain")
+    assert agreed(6_000) == ""
+
+
+def test_a_row_that_nobody_has_looked_at_yet_is_neither_told_nor_written_over(child, tmp_path):
+    one, other = (Side(child, tmp_path, number, "domain") for number in (1, 2))
+    in_database(one, "INSERT INTO domain (domain) VALUES ('a'), ('b')"), look(one), look(other)
+    in_database(one, "UPDATE domain SET attrs = 'unseen' WHERE domain = 'a'")
+    in_database(other, "INSERT INTO domain (domain, attrs) VALUES ('b', 'unseen')")
+    assert pass_on(one, other) == {}
+    assert in_database(other, "SELECT domain, attrs FROM domain") == [("b", "unseen")]
+
+
+def test_tables_are_looked_through_when_they_may_have_changed(child, tmp_path, monkeypatch):
+    side = Side(child, tmp_path, 1, "domain")
+    rows = side.thread._rows
+
+    def away(*_: object) -> None:
+        raise Unavailable
+
+    for name in "ab":  # a new connection counts the writes anew
+        rows.reading.drop_connection(), look(side), rows.reading.drop_connection()
+        in_database(side, f"INSERT INTO domain (domain) VALUES ('{name}')")
+        with monkeypatch.context() as patched, pytest.raises(Unavailable):
+            patched.setattr(rows.writing, "transaction", away), look(side)
+        assert look(side) == {"domain": [[name]]}
+    with monkeypatch.context() as patched:
+        patched.setattr(ProvisionedTable, "_read", away)
+        assert look(side) == {}, "pages that are as they were"
+        patched.setattr(ProvisionedTable, "look", away)
+        assert look(side) == {}, "nobody has written"

@@ -1,0 +1,161 @@
+"""Rows of calls: what is loaded of them, whose state counts, and when they are written anew."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
+from proxy.dialog.record import key_of, units_of
+from proxy.dialog.rows import dialog_row, version_of
+from proxy.dialog.states import DialogState
+from proxy.limits import counters as ids
+from proxy.storage import schema
+from tests.unit.workers.test_location_mirror import execute, look_again
+from tests.unit.workers.test_row_sharing import empty_database
+from workers.child import Child
+from workers.settings.sections import Config
+from workers.storage.database import Database
+from workers.storage.dialog_mirror import DialogMirror
+from workers.storage.mirror import version_at
+from workers.storage.reachable import Unavailable
+
+UP = DialogState.CONFIRMED
+STARTED = -100
+
+
+@pytest.fixture
+def config(config: Config) -> Config:
+    dialog = {"enabled": True, "capacity": 100, "profiles_no_value": ("all",)}
+    return Config.model_validate(
+        {"node": config.node, "location": config.location, "dialog": dialog}
+    )
+
+
+@pytest.fixture
+def mirror(child: Child, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[DialogMirror]:
+    """Of a node that shares its calls alone; the time stands still."""
+    now, tables = time.time(), child.tables
+    monkeypatch.setattr(time, "time", lambda: now)
+    monkeypatch.setattr(Config, "replicates", lambda _, content: content == "dialogs")
+    tables.slots.claim(0, os.getpid(), "supervisor", int(now) + STARTED)
+    (tmp_path / "rows.db").write_bytes(empty_database())
+    database = Database(f"sqlite:///{tmp_path}/rows.db", child.log)
+    assert tables.dialogs is not None
+    assert tables.profiles is not None
+    yield DialogMirror(child, database, tables.dialogs, tables.profiles)
+    database.close()
+
+
+def call(second: int = 0, number: int = 1, node: int = 7) -> DialogRecord:
+    """One that is up, as it was changed so long from now."""
+    now = int(time.time())
+    made = DialogRecord(key_of(b"call%d" % number, b"a"), node, 1, number, state=UP)
+    made.owner, made.version, made.timeout_at = node, version_at(now + second), now + 600
+    made.created_ms = made.answered_ms = (now - 900) * 1_000
+    made.callees = [Leg(b"b", b"sip:b@192.0.2.2", state=UP, answered_ms=1)]
+    made.profiles = [(b"all", b"")]
+    return made
+
+
+def keep(mirror: DialogMirror, record: DialogRecord, payload: bytes = b"") -> None:
+    stamp = mirror.table.snapshot(record.key)[1]
+    assert mirror.table.commit(record.key, stamp, payload or encode(record), 0, 0)
+
+
+def insert(mirror: DialogMirror, record: DialogRecord, **changed: Any) -> None:
+    row = schema.dialog.insert().values(dialog_row(record) | changed)
+    mirror.database.transaction(lambda connection: connection.execute(row))
+
+
+def versions(mirror: DialogMirror) -> list[int]:
+    """Those in the database when all has been written."""
+    mirror.flush()
+    return [version_of({"vars": each}) for each in execute(mirror, "SELECT vars FROM dialog")]
+
+
+def test_calls_that_are_up_are_loaded_with_all_that_counts_them(mirror):
+    table, now = mirror.table, int(time.time())
+    damaged, theirs, ended = call(), call(80_000, 2, node=9), call(0, 3)
+    ended.state = DialogState.DELETED
+    keep(mirror, damaged, b"x")
+    mirror.note([damaged.key]), mirror.flush()
+    insert(mirror, damaged), insert(mirror, theirs), insert(mirror, ended)
+    assert (mirror.compare(), table.count, table.units) == (2, 2, 2 * units_of(UP))
+    assert table.expires_at(theirs.key) == now + 600
+    assert mirror.members.counts(b"", now) == [(b"all\0", 2, 0)]
+    hashes = {table.hash_of(each.key) for each in (damaged, theirs)}
+    assert {*mirror.members.list_dialogs(b"all\0")} == hashes
+
+
+@pytest.mark.parametrize(
+    ("basis", "ours", "later", "counts"),
+    [(-200, -150, 0, True), (-50, -50, 0, True), (-50, -50, 1, False), (-200, -50, 0, False)],
+)
+def test_what_opensips_has_changed_counts_unless_the_call_has_gone_on_since_the_start(
+    mirror, basis, ours, later, counts
+):
+    known = call(ours, node=9)
+    known.version += later
+    keep(mirror, known), insert(mirror, call(basis, node=9), timeout=known.timeout_at + 7)
+    assert mirror.compare() == counts
+    found = decode(known.key, mirror.table.snapshot(known.key)[0])
+    assert (found.timeout_at - known.timeout_at, found.node) == (7 if counts else 0, 9)
+
+
+def test_a_call_has_one_row_with_what_the_table_says_whatever_others_have_left(mirror):
+    keep(mirror, known := call(-9))
+    insert(mirror, known), insert(mirror, known, dlg_id=1), mirror.compare()
+    assert versions(mirror) == [known.version]
+    execute(mirror, "DELETE FROM dialog"), insert(mirror, call(-20)), look_again(mirror)
+    assert versions(mirror) == [known.version], "a copy of yesterday"
+    keep(mirror, known := call(-30)), mirror.note([known.key])
+    assert versions(mirror) == [known.version], "the clock was ahead"
+    keep(mirror, known := call(-25)), mirror.note([known.key])
+    mirror.left = version_at(int(time.time()))
+    assert versions(mirror) == [known.version], "it has a row, so nobody has ended it"
+
+
+def test_rows_are_written_anew_once_when_that_is_asked_for(mirror):
+    keep(mirror, call()), insert(mirror, call())
+    written = []
+    for is_asked in (False, True, False):
+        mirror.rewrite |= is_asked
+        mirror.compare(), mirror.flush()
+        written.append(mirror.counters.get(ids.STORAGE_ROWS_WRITTEN))
+    assert written == [0, 1, 1]
+
+
+def test_a_call_that_somebody_holds_is_named_and_its_row_stays(mirror, lines):
+    table, row = mirror.table, call()
+    insert(mirror, row)
+    table.acquire(table.hash_of(row.key) & table.stripe_mask)
+    mirror.take_over(next(mirror.pages(9)))
+    table.arena.unlock(table.stripe_at(table.hash_of(row.key)))
+    assert "row not loaded table=dialog key=call1" in lines[-1]
+    assert versions(mirror) == [row.version]
+
+
+def test_letters_that_are_refused_keep_no_call_out(mirror):
+    judge = "WHEN NEW.callee_contact LIKE '%ü%' BEGIN SELECT RAISE(ABORT, 'no'); END"
+    execute(mirror, f"CREATE TRIGGER judge BEFORE INSERT ON dialog {judge}")
+    spoken = call()
+    spoken.callees = [Leg(b"b", "sip:büro@192.0.2.2".encode(), state=UP, answered_ms=1)]
+    keep(mirror, spoken), mirror.compare()
+    assert versions(mirror) == [spoken.version]
+
+
+def test_a_table_that_does_not_fit_is_named_once_each_time(mirror, lines):
+    for second in (1, 2):
+        mirror.compare(), execute(mirror, "ALTER TABLE dialog RENAME TO gone")
+        keep(mirror, known := call(second)), mirror.note([known.key])
+        for step in (mirror.flush, mirror.compare):
+            with pytest.raises(Unavailable):
+                step()
+        assert sum("dialogs not written" in line for line in lines) == second
+        execute(mirror, "ALTER TABLE gone RENAME TO dialog")
