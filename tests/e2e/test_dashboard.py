@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 import shutil
 import subprocess
+import time
 import urllib.request
 from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
@@ -74,9 +76,10 @@ class Prometheus:
                 ["prometheus", *words, f"--web.listen-address={self.address}"], stderr=log
             )
 
-    def ask(self, expression: str) -> list[dict[str, Any]]:
-        """The series that this gives now, each with its labels and a number."""
-        url = f"http://{self.address}/api/v1/query?{urlencode({'query': expression})}"
+    def ask(self, expression: str, at: float = 0.0) -> list[dict[str, Any]]:
+        """The series that this gives now, or gave then, each with its labels and a number."""
+        query = urlencode({"query": expression, "time": at or time.time()})
+        url = f"http://{self.address}/api/v1/query?{query}"
         try:
             with urllib.request.urlopen(url, timeout=20) as answer:
                 found = json.load(answer)["data"]["result"]
@@ -155,6 +158,9 @@ def test_each_panel_has_something_to_draw(place):
         place.call()
         place.call(refusal=403)
         wait_for(lambda: ask(f"sipherd_gateway_attempts_total == {2 * round}"))  # noqa: B023
+    # A scrape that comes late leaves a gap: all panels show one moment that has none.
+    whole = "count(sipherd_gateway_attempts_total == 4) and sum(up) == 2"
+    ask = partial(ask, at=wait_for(lambda: ask(whole, at := time.time() - 1) and at))
     drawn = {title: [ask(each) for each in asked] for title, asked in panels().items()}
     assert [title for title, series in drawn.items() if not any(series)] == []
     (ratio,) = drawn["Answer-seizure ratio"][0]
