@@ -78,7 +78,8 @@ class StreamsProcess:
         return Greeter(config.streams, certificates)
 
     def renew(self) -> None:
-        """Take up certificates whose files have changed, once they are whole."""
+        """Take up certificates whose files have changed, once they are whole; days pass anyway."""
+        self.tell_days()
         changed = files_changed(self.child.config)
         if changed == self.changed:
             return

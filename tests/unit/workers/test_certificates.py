@@ -91,6 +91,8 @@ def test_a_renewed_certificate_is_shown_once_its_files_are_whole(
     later = time.time() + 10 * 86_400
     monkeypatch.setattr(time, "time", lambda: later)
     assert process.tell_days() == 0, "it has ended"
+    child.index, later = 0, later - 8 * 86_400
+    assert (renewed(lambda: None), counted.get(CERTIFICATE_DAYS_LEFT)) == (False, 2), "days pass"
 
 
 def test_a_process_looks_at_bans_each_second_and_at_certificates_each_minute(child, monkeypatch):
