@@ -151,17 +151,18 @@ class StreamsProcess:
             events = loop.rest(BEAT_S)
 
 
-def files_changed(config: Config) -> tuple[int, ...]:
-    """When each file of [tls] was last written; 0 for one that cannot be had just now."""
+def files_changed(config: Config) -> tuple[tuple[int, ...], ...]:
+    """When each file of [tls] was last written, and who may read it; () where it cannot be had."""
     paths = [path for pair in config.tls.pairs for path in (pair.certificate, pair.key) if path]
-    return tuple(map(_written_ns, paths))
+    return tuple(map(_state_of, paths))
 
 
-def _written_ns(path: Path) -> int:
+def _state_of(path: Path) -> tuple[int, ...]:
     try:
-        return path.stat().st_mtime_ns
+        found = path.stat()
     except OSError:
-        return 0
+        return ()
+    return found.st_mtime_ns, found.st_mode, found.st_uid, found.st_gid
 
 
 def bounds_of(config: Config) -> Bounds:

@@ -80,6 +80,7 @@ def test_a_renewed_certificate_is_shown_once_its_files_are_whole(
     assert renewed(lambda: certificate(tmp_path, "sip.example.com", stem="shown", days=9))
     assert "certificate renewed days_left=8" in lines[-1]
     assert counted.get(CERTIFICATE_DAYS_LEFT) == 8
+    assert renewed(lambda: key.chmod(0o640)), "it may have been closed to us until now"
     certificate(tmp_path, "sip.example.com", stem="shown", days=5)
     process.loop.admission = SimpleNamespace()
     process.prepare(child)()
