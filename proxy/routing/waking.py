@@ -75,7 +75,8 @@ class Waiting(Timed):
         if not self.is_over:
             pause = LOOK_S if now < self.since + SOON_S else LOOK_LATER_S
             self.waker.worker.layer.timers.start(now, pause, self, 0)  # first: a look may fail
-            self.is_over = not self.waker.look(self, now)
+            if not self.waker.look(self, now):
+                self.is_over = True
 
     def resume(self, pending: Pending) -> None:
         """The push service has answered, or its time is over."""

@@ -236,6 +236,8 @@ def test_a_push_names_who_calls_as_the_phone_will_hear_it(tmp_path):
     assert caller_shown(relay) == {"caller": "sip:100@example.com", "name": "Sales"}
     relay.rename(FROM, b'"%b" <sip:%b@example.com>;tag=a' % ("ä".encode() * 300, b"1" * 300))
     assert caller_shown(relay) == {"caller": "sip:" + "1" * 252, "name": "ä" * 256}
+    relay.rename(FROM, b'"J\xf6rg" <sip:100@example.com>;tag=a')
+    assert caller_shown(relay)["name"] == "J\ufffdrg"
     relay.changes.add(b"Privacy", b"id")
     assert caller_shown(relay) == {"caller": "", "name": ""}
 
@@ -373,13 +375,13 @@ def test_a_phone_that_registers_by_the_same_connection(phones):
 def test_a_phone_that_is_silent_for_good_gets_one_push(phones):
     phones.kit.request("INVITE", "sip:bob@example.com")
     assert 408 in statuses(phones.kit.advance(40))
-    assert [each["event"] for each in phones.pushes] == ["call", "cancel"]
+    assert ([each["event"] for each in phones.pushes], phones.waiting) == (["call", "cancel"], 0)
 
 
 def test_who_answers_late_is_called_though_its_token_is_old(phones):
     phones.kit.web.answers[PUSH_URL] = (410, b"")
     invite = phones.goes_to_phone(phones.kit.request("INVITE", "sip:bob@example.com"))
-    assert statuses(phones.kit.advance(1.5)) == []
+    assert statuses(phones.kit.advance(25)) == []
     assert len(phones.pushes) == 1
     assert statuses(phones.kit.answer(invite, 200)) == [200]
 
@@ -409,6 +411,14 @@ def test_who_rings_hears_of_the_end_by_sip_alone(phones, rings):
     assert [each["event"] for each in phones.pushes] == ["call", "cancel"][: 2 - rings]
 
 
+def test_who_has_refused_a_call_is_not_told_that_it_is_over(phones):
+    invite = phones.goes_to_phone(phones.kit.request("INVITE", "sip:bob@example.com"))
+    phones.kit.advance(2)
+    phones.kit.answer(invite, 486)
+    phones.kit.advance(1)
+    assert [each["event"] for each in phones.pushes] == ["call"]
+
+
 def test_nobody_is_woken_for_what_is_over(phones):
     """The caller has hung up, or another phone has the message."""
     kit = phones.kit
@@ -428,6 +438,15 @@ def test_a_connection_that_is_found_closed(phones):
     assert [each["event"] for each in phones.pushes] == ["call"]
     phones.register()
     assert phones.goes_to_phone(phones.kit.advance(0.3)).message.method == "INVITE"
+
+
+@pytest.mark.parametrize("sleeps", [True, False])
+def test_a_phone_that_is_woken_has_its_share_of_the_breadth(phones, sleeps):
+    phones.kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
+    phones.sleep() if sleeps else phones.kit.world.unreachable.add(phones.way)
+    phones.kit.request("INVITE", "sip:bob@example.com", headers={"Max-Breadth": "8"})
+    phones.register()
+    assert phones.goes_to_phone(phones.kit.advance(0.3)).header("Max-Breadth") == "4"
 
 
 @pytest.mark.parametrize(
