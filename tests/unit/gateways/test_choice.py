@@ -69,6 +69,8 @@ def test_the_freest_is_first_and_equals_take_turns(table: GatewayTable) -> None:
     members.append(gateway(table, "small", calls=10))
     for calls, chosen in ((8, "a"), (1, "small")):
         assert first(table, members, FREE, {"a": 50, "b": 60, "c": 70, "small": calls}) == chosen
+    members.append(gateway(table, "single", calls=1))
+    assert first(table, members[::4], FREE, {"a": 1}) == "single"
 
 
 def test_the_next_is_the_freest_of_those_who_are_left(table: GatewayTable) -> None:
@@ -148,6 +150,13 @@ def test_one_that_goes_down_meanwhile_is_not_the_next(table: GatewayTable) -> No
     assert found.name == "c"
 
 
+def test_who_is_switched_off_is_no_reason_to_pass_over_who_looks_down(table: GatewayTable) -> None:
+    members = gateways(table, off=1, down=1)
+    table.put(members[0].row, DISABLED, 1)
+    health.switch(table, members[1].row, True, b"", NOW)
+    assert first(table, members, LISTED) == "down"
+
+
 def test_a_hundred_are_kept_about_equally_full() -> None:
     table = GatewayTable.create(None, 256)
     members = gateways(table, **{f"g{at}": 1 for at in range(100)})
@@ -206,7 +215,7 @@ def test_one_with_a_sips_uri_is_reached_by_tls(place: str) -> None:
     hostport, _, more = place.partition(";Transport=tcp")
     by_tls = f"{hostport}{more};transport=tls".encode()
     for keeps_uri in (False, True):
-        gateway = Gateway(GatewayEntry("north", f"sips:{place}"), 0, keeps_uri)
+        gateway = Gateway(GatewayEntry("north", f"SIPs:{place}"), 0, keeps_uri)
         target = gateway.target(b"sip:49@example.com", b"49")
         reached = target.received if keeps_uri else target.uri.removeprefix(b"sip:49@")
         assert reached == by_tls

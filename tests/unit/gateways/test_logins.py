@@ -341,6 +341,27 @@ def test_a_login_is_for_its_gateway_wherever_the_policy_sends_a_request(
         assert said(sent)[b"username"] == user
 
 
+def test_lines_for_one_target_go_with_its_login(tmp_path: Path) -> None:
+    marked = 'there = target_for(request.uri.raw); request.add_header("X", "1", there)'
+    policy = POLICY.replace("request.relay()", f"{marked}; request.relay([there])")
+    kit = made(tmp_path, f"from proxy.registrar.lookup import target_for{policy}")
+    (info,) = kit.follow_up(answered(kit), "INFO")
+    (again,) = kit.answer(info, 407, headers=challenge())
+    assert (again.header("X"), said(again)[b"username"]) == ("1", b"Us")
+
+
+def test_of_two_accounts_at_one_address_our_listener_says_whose_login_it_is(kit: PolicyKit) -> None:
+    sources = kit.world.worker.gateways.sources = GatewaySources()
+    for name, socket in (("them", ""), ("we", "192.0.2.100:5060")):
+        entry = GatewayEntry(name, "sip:192.0.2.50", username=name, socket=socket)
+        sources.add(Gateway(entry, 0), (address("192.0.2.50:5060"),))
+    kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
+    (invite,) = requests(kit.request("INVITE", "sip:bob@example.com", source="192.0.2.50:5060"))
+    kit.answer(invite, 200)
+    (again,) = kit.answer(by_callee(kit, invite, "BYE", 1)[0], 407, headers=challenge())
+    assert said(again)[b"username"] == b"we"
+
+
 def test_a_gateway_is_known_by_its_call_whoever_else_is_at_its_address(kit: PolicyKit) -> None:
     answer = answered(kit)
     other = Gateway(GatewayEntry("other", "sip:192.0.2.50", username="them"), 0)
@@ -351,11 +372,18 @@ def test_a_gateway_is_known_by_its_call_whoever_else_is_at_its_address(kit: Poli
     assert said(again)[b"username"] == b"Us"
 
 
-def test_no_login_is_for_whom_a_policy_puts_on_the_way(tmp_path: Path) -> None:
-    astray = "target = target_for(request.uri.raw)\n            "
-    astray += 'target.next_hop = b"sip:192.0.2.70"\n            await request.relay([target])'
-    policy = INSISTENT.replace('await request.relay([target_for(b"sip:other@{}")])', astray)
-    kit = made(tmp_path, policy)
+@pytest.mark.parametrize(
+    "astray",
+    [
+        '[target_for(request.uri.raw, "sip:192.0.2.70")]',
+        'request.lookup("sip:eve@example.com")',
+        'request.lookup("sip:zoe@example.com")',
+    ],
+)
+def test_no_login_is_for_whom_a_policy_puts_on_the_way(tmp_path: Path, astray: str) -> None:
+    kit = made(tmp_path, INSISTENT.replace('[target_for(b"sip:other@{}")]', astray))
+    kit.register("sip:eve@example.com", "sip:+4930@192.0.2.50", source="192.0.2.70:5060")
+    kit.register("sip:zoe@example.com", "sip:+4930@192.0.2.50", path="<sip:192.0.2.70;lr>")
     (bye,) = kit.follow_up(answered(kit), "BYE")
     (moved,) = kit.answer(bye, 403)
     assert (moved.to.host, moved.message.request_uri) == (b"192.0.2.70", bye.message.request_uri)

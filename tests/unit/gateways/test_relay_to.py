@@ -130,6 +130,15 @@ def test_after_the_caller_has_hung_up_nobody_is_tried(kit: PolicyKit) -> None:
     call(kit)
     kit.hang_up()
     assert {each.to.host for each in kit.advance(40)} == {b"192.0.2.50", b"192.0.2.1"}
+    assert way(kit) == "way {'status': 487, 'taken': 'nobody', 'tried': 1}"
+
+
+def test_nobody_is_tried_for_a_call_that_has_its_answer(make: Make) -> None:
+    kit = make(
+        'request.reply(403)\nrequest.log("way", n=(await request.relay_to("carriers")).tried)'
+    )
+    kit.request("INVITE", "sip:1@example.com")
+    assert way(kit).endswith("'n': []}")
 
 
 @pytest.mark.parametrize(("capacity", "host"), [(0, b"192.0.2.51"), (3, b"192.0.2.50")])
@@ -193,13 +202,22 @@ def test_a_resource_is_chosen_and_counted_alone(make: Make) -> None:
     assert table.count(row, FULL) == 1
 
 
-def test_a_gateway_that_has_failed_has_its_places_back(make: Make) -> None:
+@pytest.mark.parametrize(
+    ("what", "taken"), [("fails", [0, 0, 1, 1]), ("is late", [1, 1, 0, 0]), ("rests", [0, 0, 1, 1])]
+)
+def test_a_gateway_that_has_not_got_a_call_has_its_places_back(make: Make, what, taken) -> None:
     kit = make('await request.relay_to("carriers", resource="conf")')
     members = kit.world.worker.gateways.sets["carriers"].members
-    members[:] = [Gateway(each.entry._replace(resource="conf=1"), each.row) for each in members]
-    kit.answer(call(kit), 503)
-    places = ("north", counted_as("north", "conf"), "south")
-    assert [calls_on(kit, name) for name in places] == [0, 0, 1]
+    more = {"resource": "conf=1", "per_second": 1}
+    members[:] = [Gateway(each.entry._replace(**more), each.row) for each in members]
+    first = call(kit)
+    if what == "is late":
+        kit.advance(4.1)
+    kit.answer(first, {"fails": 503, "is late": 200, "rests": 486}[what])
+    if what == "rests":  # for the rest of this second
+        call(kit)
+    places = [counted_as(name, each) for name in ("north", "south") for each in ("", "conf")]
+    assert [calls_on(kit, name) for name in places] == taken
 
 
 def test_who_is_free_is_asked_of_each_resource_alone(make: Make) -> None:
@@ -332,7 +350,9 @@ def test_a_policy_says_how_long_a_gateway_is_waited_for(
 
 
 def test_what_is_counted_of_calls(kit: PolicyKit) -> None:
-    kit.answer(call(kit), 486)
+    refused = call(kit)
+    kit.answer(refused, 180)
+    kit.answer(refused, 486)
     invite = call(kit)
     kit.advance(2)
     kit.answer(invite, 180)
@@ -343,7 +363,7 @@ def test_what_is_counted_of_calls(kit: PolicyKit) -> None:
     kit.answer(invite, 200)  # it has rung for as long
     kit.answer(kit.request("MESSAGE", "sip:+4930@example.com")[0], 200)  # is none
     counted = (TRIED, ANSWERED, RANG, RING_MS, UNHEARD, FULL, TOO_FAST)
-    assert [figure(kit, "north", number) for number in counted] == [3, 2, 2, 3_000, 0, 0, 0]
+    assert [figure(kit, "north", number) for number in counted] == [3, 2, 3, 3_000, 0, 0, 0]
     worker, table = kit.world.worker, kit.world.worker.gateways.table
     row = table.find(b"north")
     assert (table.codes(row), table.time(row, HEARD_AT)) == ({486: 1}, int(worker.now * 1_000))
@@ -356,6 +376,8 @@ def test_after_three_silent_calls_a_gateway_is_down_for_all(kit: PolicyKit) -> N
     assert call(kit).to.host == b"192.0.2.51"
     assert "gateway is down {'gateway': 'north', 'reason': b'no answer'}" in kit.log
     assert [figure(kit, "north", number) for number in (TRIED, UNHEARD, RANG)] == [3, 3, 0]
+    table = kit.world.worker.gateways.table
+    assert table.codes(table.find(b"north")) == {}, "it has said none"
 
 
 def test_a_gateway_says_itself_why_it_is_down(kit: PolicyKit) -> None:
@@ -451,11 +473,12 @@ def test_within_a_call_it_goes_where_the_call_goes(make: Make) -> None:
     assert done.message.status == 200
 
 
-def test_a_policy_hears_what_was_said_within_a_call(make: Make) -> None:
+@pytest.mark.parametrize("limit", ["silence", "timeout"])
+def test_a_policy_hears_what_was_said_within_a_call(make: Make, limit: str) -> None:
     kit = make(
-        """
+        f"""
         request.record_route()
-        way = await request.relay_to("carriers", silence=1)
+        way = await request.relay_to("carriers", {limit}=1)
         request.log("way", status=way.status, said=way.response and way.response.status)
         """
     )
@@ -471,8 +494,7 @@ def test_a_policy_hears_what_was_said_within_a_call(make: Make) -> None:
     ]
 
 
-def test_who_belongs_to_no_call_of_ours_is_told_so(make: Make) -> None:
-    kit = make(BEHIND, {"registrars": {"members": {"a": {"uri": "sip:192.0.2.50"}}}})
+def test_who_belongs_to_no_call_of_ours_is_told_so(kit: PolicyKit) -> None:
     (refused,) = kit.receive(
         """
         BYE sip:bob@example.com SIP/2.0
@@ -484,10 +506,15 @@ def test_who_belongs_to_no_call_of_ours_is_told_so(make: Make) -> None:
         """
     )
     assert refused.message.status == 481
+    assert way(kit) == "way {'status': 481, 'taken': 'nobody', 'tried': 0}"
 
 
-@pytest.mark.parametrize(("name", "status"), [("media:2", 404), ("media", 500), ("radio:2", 500)])
+@pytest.mark.parametrize(
+    ("name", "status"), [("media:2", 404), ("media", 500), ("radio:2", 500), ("carriers:2", 500)]
+)
 def test_a_group_that_its_table_has_not_is_empty(make: Make, name: str, status: int) -> None:
-    kit = make(f'await request.relay_to("{name}")', {"media": {"table": "load_balancer"}})
+    kit = make(
+        f'await request.relay_to("{name}")', {"media": {"table": "load_balancer"}, **CARRIERS}
+    )
     assert kit.request("INVITE", "sip:1@example.com")[-1].message.status == status
     assert (f"there is no [gateways.{name}]" in str(kit.log)) == (status == 500)

@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from proxy.gateways.gateway import Gateway
+from tests.unit.routing.bench import with_policy
 from workers.testing.fake_worker import Sent
 from workers.testing.policy_kit import PolicyKit
 
@@ -118,6 +120,27 @@ def test_nobody_is_given_up_for_a_gateway_that_would_not_get_the_call(
     kit.gateway("south", **south)
     kit.answer(call(kit, number), 100)
     assert asked(kit.advance(6.2)) == [(NORTH, "CANCEL"), (SOUTH, "INVITE")] * goes_on
+
+
+def test_other_calls_of_the_next_gateway_leave_its_resource_free(tmp_path: Path) -> None:
+    kit = kit_of(tmp_path, ", resource='conf'")
+    members = kit.world.worker.gateways.sets["carriers"].members
+    members[:] = [Gateway(each.entry._replace(resource="conf=1"), each.row) for each in members]
+    kit.gateway("south", calls=1)
+    kit.answer(call(kit), 100)
+    assert asked(kit.advance(6.2)) == [(NORTH, "CANCEL"), (SOUTH, "INVITE")]
+
+
+def test_each_set_says_for_itself_what_a_183_means(tmp_path: Path) -> None:
+    sets = {name: {"members": {name: {"uri": f"sip:192.0.2.5{name}"}}} for name in "01"}
+    sets["0"] |= {"next_after_183": True}
+    sets["1"]["members"]["2"] = {"uri": "sip:192.0.2.52", "priority": 2}
+    kit = with_policy(
+        tmp_path, "for name in '01':\n    await request.relay_to(name)", gateways=sets
+    )
+    second = kit.answer(call(kit), 503)[-1]
+    kit.answer(second, 183)
+    assert [method for _, method in asked(kit.answer(second, 503))] == ["ACK", "500"]
 
 
 @pytest.mark.parametrize("says_no", [True, False])

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from proxy.gateways.gateway import Gateway, GatewayEntry
-from proxy.gateways.route_book import RouteBook
+from proxy.gateways.route_book import LONGEST, RouteBook
 from proxy.gateways.routes import ALWAYS, BY_WEIGHT, Carrier, Router, Rule, ordered
 
 
@@ -25,6 +25,21 @@ def test_a_user_may_be_in_the_group_0_of_one_domain_and_in_another_of_all() -> N
     groups = {"bob@a.example": 0, "bob": 3}
     router = Router(RouteBook.write(None, {}, 0, b""), {}, {}, groups, lambda value: [])
     assert [router.group_of("bob", domain) for domain in ("a.example", "b.example")] == [0, 3]
+
+
+@pytest.mark.parametrize(("order", "names"), [("", ["a", "b"]), (BY_WEIGHT, ["b", "a"])])
+def test_a_carrier_has_an_order_of_its_own(order: str, names: list[str]) -> None:
+    book, rule = RouteBook.write(None, {(0, b""): b""}, 0, b""), Rule(1, 0, ALWAYS, "", [("#c", 1)])
+    gateways = {name: Gateway(GatewayEntry(name, "sip:192.0.2.1"), 0) for name in "ab"}
+    carriers = {"c": Carrier(True, False, order, [("a", 1), ("b", 9)])}
+    router = Router(book, gateways, carriers, {}, lambda value: [rule])
+    assert [each.name for each in router.routes("1", 0, lambda: 0.5).members] == names
+
+
+def test_the_longest_prefix_there_can_be_is_found_at_the_end_of_a_large_book() -> None:
+    longest = b"4" * LONGEST
+    book = RouteBook.write(None, {(0, b"1"): bytes(1 << 20), (0, longest): b"last"}, 0, b"")
+    assert [*book.matches(0, longest + b"4")] == [(longest, b"last")]
 
 
 def test_who_weighs_nothing_is_drawn_last() -> None:

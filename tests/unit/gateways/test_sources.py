@@ -27,7 +27,7 @@ SETS = {
     "carriers": GatewaySetSettings.model_validate(
         {
             "members": {
-                "north": {"uri": "sip:north.example.net:5071"},
+                "north": {"uri": "sip:north.example.net:5071;transport=udp"},
                 "south": {"uri": "sip:192.0.2.60"},
             }
         }
@@ -104,7 +104,7 @@ def test_a_name_is_asked_for_now_and_then_and_may_have_several_addresses(tmp_pat
         node.here.now += 1
         node.here.tell_time()
         node.addresses.look()
-    assert asked == [(b"north.example.net", 5071, b"")] * 2
+    assert asked == [(b"north.example.net", 5071, b"udp")] * 2
 
 
 def test_many_names_are_asked_for_a_hundred_at_a_time(tmp_path):
@@ -115,6 +115,9 @@ def test_many_names_are_asked_for_a_hundred_at_a_time(tmp_path):
     for so_far in (100, 130, 130):
         node.addresses.look()
         assert len(asked) == len({*asked}) == so_far
+    node.reload()
+    node.known()
+    assert asked[130:] == [b"north.example.net"], "and for those of earlier gateways no longer"
 
 
 def test_of_several_at_one_address_our_listener_counts_then_the_port():
@@ -143,8 +146,9 @@ def test_of_several_at_one_address_our_listener_counts_then_the_port():
 def test_who_leaves_an_address_leaves_it_to_the_others_there():
     one, other = (Gateway(GatewayEntry(name, ""), 0) for name in ("one", "other"))
     sources = GatewaySources()
-    for gateway in (one, other):
+    for gateway in (one, other, one):
         sources.add(gateway, (NORTH,))
+    assert sources.find(NORTH, b"") is one, "however often the DNS says the same"
     sources.add(one, (MOVED,))
     assert [sources.find(at, b"") for at in (NORTH, MOVED)] == [other, one]
 

@@ -11,6 +11,7 @@ from proxy.dialog.decoded import DialogRecord
 from proxy.routing.next_hop.flows import reached_now
 from proxy.shm.flows import Flows, FlowTable
 from proxy.sip.address import address_by
+from tests.unit.routing.bench import with_policy
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import PolicyKit
 
@@ -105,6 +106,26 @@ def test_a_contact_is_known_with_its_port_or_without(kit, registered, called):
         kit.register("sip:dave@example.com", f"sip:dave@192.168.1.9{at}", source=source)
     sent = kit.request("INVITE", f"sip:dave@192.168.1.9{called}", source=ALICE)[-1]
     assert str(sent) == f"{OUTSIDE} INVITE sip:dave@192.168.1.9{called}"
+
+
+@pytest.mark.parametrize(
+    ("host", "method", "more", "place"),
+    [
+        ("192.168.1.9", "INVITE", {}, OUTSIDE),
+        ("192.168.1.9", "MESSAGE", {}, "192.168.1.9:5060"),  # which it does not take
+        ("192.168.1.9", "INVITE", {"caller": "tel:+4930"}, "192.168.1.9:5060"),
+        ("192.168.1.9", "INVITE", {"headers": {"Route": "<sip:192.0.2.1;lr>"}}, ALICE),
+        ("198.51.100.9", "INVITE", {}, "198.51.100.9:5060"),
+    ],
+)
+def test_only_a_private_address_stands_for_a_colleagues_phone(tmp_path, host, method, more, place):
+    kit = with_policy(
+        tmp_path, "request.save() if request.method == 'REGISTER' else request.relay()"
+    )
+    dave = {"Contact": f"<sip:dave@{host}>", "Allow": "INVITE"}
+    aor = "sip:dave@example.com"
+    kit.request("REGISTER", "sip:example.com", to=aor, caller=aor, headers=dave, source=OUTSIDE)
+    assert kit.request(method, f"sip:dave@{host}", **more)[-1].to == address(place)
 
 
 @pytest.mark.parametrize(

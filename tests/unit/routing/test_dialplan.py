@@ -45,6 +45,9 @@ def dialplan(*rules: dict[str, str]) -> Dialplan:
         ({"match_exp": "b(a)?", "subst_exp": "b(a)?", "repl_exp": r"[\1]"}, "b", "[]"),
         ({"match_exp": "^[[:digit:]+]{3}$"}, "+49", "+49"),
         ({"match_exp": "^[[:digit:]+]{3}$"}, "dig", None),
+        ({"match_exp": "^[[:alpha:]][[:digit:]]$"}, "a1", "a1"),
+        ({"match_exp": "30", "subst_exp": "3(.)", "repl_exp": r"\1"}, "49301", "0"),
+        ({"match_exp": r"^\d$", "match_flags": "1"}, "\N{ARABIC-INDIC DIGIT ONE}", None),
         ({"match_exp": "^bob$"}, "BOB", None),
         ({"match_exp": "^1$"}, "^1$", None),
         ({"match_exp": r"^\d$"}, "\N{ARABIC-INDIC DIGIT ONE}", None),
@@ -113,6 +116,12 @@ def test_classes_are_those_of_posix(name, members):
     assert matched(name) == {*members}
     if name in ("digit", "space", "word"):
         assert matched(f"^{name}") == {*string.printable} - {*members}
+
+
+def test_a_rule_holds_though_its_attrs_are_no_utf_8():
+    rules = Dialplan()
+    rules.replace([[b"1", *[None] * (len(COLUMNS) - 2), b"K\xf6ln"]])
+    assert rules.translate("", 1) == (b"", "K\ufffdln".encode())
 
 
 def test_many_rules_are_read_in_steps_and_the_old_ones_hold_meanwhile():

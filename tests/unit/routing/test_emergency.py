@@ -2,7 +2,7 @@
 
 import pytest
 
-from proxy.routing.emergency import EMERGENCY, EmergencyNames
+from proxy.routing.emergency import EMERGENCY, LOOKED_AT, EmergencyNames
 from proxy.sip.message import parse
 from proxy.sip.uri import parse_uri
 from tests.scenarios.telephone import Telephone
@@ -33,6 +33,8 @@ MARK = "Resource-Priority: dsn.flash, esnet.1"
         ("sip:bob@example.com", "Resource-Priority: dsn.flash", False),
         ("sip:bob@112.example.com", "", False),
         ("urn:service:sosial", "", False),
+        ("sip:bob@example.com", "Resource-Priority: dsn.flash|Resource-Priority\t : esnet.1", True),
+        ("sip:bob@example.com", "Resource-Priority: 112.1, urn:service:sos.1", False),
     ],
 )
 def test_what_is_an_emergency_call(uri, headers, for_help):
@@ -41,13 +43,27 @@ def test_what_is_an_emergency_call(uri, headers, for_help):
     assert (names.has(parse(data)), names.are_in(data)) == (for_help, for_help)
 
 
-@pytest.mark.parametrize("name", ["To", "t"])
-def test_whoever_was_called_at_first(name):
-    """By now it goes to the address of somebody who helps."""
-    data = Telephone("alice", ALICE).request("INVITE", "sip:bob@192.0.2.9", to="<sip:112@x>")
-    data = data.replace(b"To:", name.encode() + b":")
+@pytest.mark.parametrize(
+    ("uri", "to"),
+    [
+        ("sip:bob@192.0.2.9", "To: <sip:112@x>"),
+        ("sip:bob@192.0.2.9", "t: <tel:112>"),
+        ("sip:bob@192.0.2.9", "To\t : <urn:service:sos>"),
+        ("sip:bob@192.0.2.9", "To: urn:service:sos;x=1"),
+        ("tel:112", "To: <sip:bob@x>"),
+    ],
+)
+def test_whoever_was_called_at_first_or_is_called_now(uri, to):
+    """By now it may go to the address of somebody who helps."""
+    data = Telephone("alice", ALICE).request("INVITE", uri, to="<sip:a@b>")
+    data = data.replace(b"To: <sip:a@b>", to.encode())
     names = EmergencyNames(EMERGENCY)
     assert (names.has(parse(data)), names.are_in(data)) == (True, True)
+
+
+def test_of_a_flood_only_the_beginnings_are_read():
+    found = [b"x" * size + b"\nTo: tel:112;" for size in (LOOKED_AT - 13, LOOKED_AT)]
+    assert [*map(EmergencyNames(EMERGENCY).are_in, found)] == [True, False]
 
 
 def test_what_gateways_are_told_of_a_service():

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from proxy.dialog.decoded import DialogRecord, decode
+from tests.unit.routing.bench import with_policy
 from tests.unit.routing.media.call import Call
 from tests.unit.routing.media.fake_engine import Stage, sdp
 from workers.testing.policy_kit import PolicyKit
@@ -209,9 +210,10 @@ def test_who_is_none_of_our_phones_sends_no_call_on(tmp_path):
 
 @pytest.mark.parametrize("status", [300, 302, 399])
 def test_no_caller_hears_of_it(kit, status):
-    kit.register("sip:dave@example.com", "sip:dave@192.0.2.4:5060")
-    invite = kit.request("INVITE", "sip:dave@example.com", **OUTSIDE)[-1]
-    sent = kit.answer(invite, status, headers={"Contact": "<sip:eve@example.net>"})
+    for host in (4, 5):
+        kit.register("sip:dave@example.com", f"sip:dave@192.0.2.{host}:5060")
+    for invite in kit.request("INVITE", "sip:dave@example.com", **OUTSIDE)[1:]:
+        sent = kit.answer(invite, status, headers={"Contact": "<sip:eve@example.net>"})
     assert str(sent[-1]) == f"{CARRIER} 480 Temporarily Unavailable"
 
 
@@ -319,3 +321,29 @@ def test_an_engine_then_sees_the_callers_own_offer_again(tmp_path):
     call.begin()
     assert call.reply(call.bob, 302, "INVITE", contact=carol.contact) == 16_000
     assert call.reply(carol, 486, "INVITE") == 14_000
+
+
+SECOND = """
+if request.transferred_by:
+    user = request.transferred_by
+    return request.log("asked", uri=request.uri.raw, user=user.aor, realm=user.realm)
+await request.relay([target_for("sip:192.0.2.9")])
+await request.follow(await request.relay(request.lookup()))
+"""
+
+
+@pytest.mark.parametrize(
+    ("contact", "asked"),
+    [
+        ("<sip:carol@example.com?a=b>", True),
+        ("<sip:carol@example.com", False),
+        ("<tel:1 2>", False),
+    ],
+)
+def test_a_phone_sends_a_call_on_that_another_has_declined_before(tmp_path, contact, asked):
+    kit = with_policy(tmp_path, SECOND)
+    kit.register("sip:bob@example.com", f"sip:bob@{PHONES['bob']}")
+    invite = kit.answer(kit.request("INVITE", "sip:bob@192.0.2.100")[-1], 603)[-1]
+    assert send_on(kit, invite, contact)[-1].message.status == 603
+    told = [[*fields.values()][2:] for *_, fields in kit.world.log.events]
+    assert told == [[b"sip:carol@example.com", b"bob@example.com", b"example.com"]] * asked

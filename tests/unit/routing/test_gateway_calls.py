@@ -165,6 +165,14 @@ def test_each_address_of_a_gateway_has_its_time_to_ring_and_its_word_counts(
     assert found == asked
 
 
+def test_a_late_answer_of_any_address_counts_for_its_gateway(tmp_path: Path) -> None:
+    members = {"north": {"uri": "sip:gw.example.net"}, "south": {"uri": "sip:192.0.2.51"}}
+    kit = trunk(tmp_path, members, NORTH_WEST)
+    call(kit)
+    kit.answer(next(each for each in kit.advance(8.1) if each.to.host == b"192.0.2.49"), 200)
+    assert [calls_on(kit, name) for name in members] == [1, 0]
+
+
 def test_a_gateway_with_a_dead_address_is_heard_at_its_other_one(tmp_path: Path) -> None:
     login = {"username": "us", "password": "secret"}
     members = {"north": {"uri": "sip:gw.example.net", **login}, "south": {"uri": "sip:192.0.2.51"}}
@@ -252,13 +260,14 @@ def test_what_phones_have_said_before_is_no_answer_of_a_gateway(tmp_path: Path) 
     kit = with_policy(
         tmp_path,
         "await request.relay(request.lookup())\n"
-        "way = await request.relay_to('trunk')\nrequest.reply(299, str(way.status))",
+        "way = await request.relay_to('trunk')\n"
+        "request.reply(299, f'{way.status} {way.response.status}')",
         gateways=TRUNK,
     )
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     (invite,) = requests(kit.request("INVITE", "sip:bob@example.com"))
     (second,) = requests(kit.answer(invite, 404))
-    assert responses(kit.answer(second, 486))[0].line == "299 486"
+    assert responses(kit.answer(second, 486))[0].line == "299 486 486"
 
 
 def test_routes_have_the_patience_of_their_own_set(tmp_path: Path) -> None:
@@ -333,7 +342,8 @@ def test_a_caller_behind_a_nat_or_with_another_name_keeps_both(
 
 
 def test_a_caller_has_the_routes_of_his_group(tmp_path: Path) -> None:
-    body = "request.reply(299 if request.routes('030') else 298)"
+    body = "assert request.routes('030', group=0)\n"
+    body += "request.reply(299 if request.routes('030') else 298)"
     kit = with_policy(tmp_path, body, gateways=TRUNK, routes={"030": ["north"]})
     kit.world.worker.gateways.router.groups = {"bob@example.com": 7, "eve@example.net": 7}
     found = [kit.request("MESSAGE", "sip:1@example.com", caller=f"sip:{who}") for who in CALLERS]

@@ -138,7 +138,18 @@ def test_streams_are_advertised_as_well():
     ours = Identity([here], (), by_tcp[:1], [known, by_tcp[1]])
     assert ours.vias[STREAM_LISTENERS] == b"Via: SIP/2.0/TCP 203.0.113.5:5060;branch="
     assert ours.named(STREAM_LISTENERS, b"") == b"203.0.113.5:5060;transport=tcp"
-    assert ours.sockets[b"10.0.0.5:5060;transport=tcp"] == STREAM_LISTENERS
+    assert [ours.sockets[one.reach] for one in by_tcp] == [STREAM_LISTENERS] * 2
+
+
+def test_users_without_a_domain_are_in_the_first():
+    assert Identity([address(LISTENERS[0])], (b"b.example", b"a.example")).host == b"b.example"
+
+
+def test_the_preferred_listener_stays_where_an_earlier_one_leads_as_well():
+    here = [address("192.0.2.1:5060"), address("192.0.2.2:5060")]
+    ours = Identity(here, (), (), here, lambda _: 0b11)
+    assert ours.listener_for(address("203.0.113.9:5060"), 1) == 1
+    assert ours.listener_for(address("[2001:db8::9]:5060"), 1) == -1
 
 
 def test_names_by_which_gateways_know_us():

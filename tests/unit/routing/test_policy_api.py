@@ -267,12 +267,19 @@ def test_no_stranger_listens_to_a_room(kit: Make, line: str, left: str | None) -
 
 
 @pytest.mark.parametrize(
-    ("change", "left"),
-    [("remove_header('Alert-Info')", []), ("replace_header('Alert-Info', '<bell>')", [b"<bell>"])],
+    ("change", "removed", "left"),
+    [
+        ("remove_header('Alert-Info')", 2, []),
+        ("replace_header('Alert-Info', '<bell>')", 2, [b"<bell>"]),
+        ("remove_header('Subject')", 3, [b"<a>, <b>"]),
+    ],
 )
-def test_a_ring_tone_stays_as_the_policy_has_set_it(kit: Make, change: str, left: list) -> None:
-    office = kit(f"request.{change}\nassert request.remove_auto_answer() == 0\n{TO_BOB}")
-    invite = INVITE.replace("X-Odd:", "Alert-Info: <tone>, <intercom>\n    X-Odd:", 1)
+def test_a_ring_tone_stays_as_the_policy_has_set_it(
+    kit: Make, change: str, removed: int, left: list
+) -> None:
+    office = kit(f"request.{change}\nassert request.remove_auto_answer() == {removed}\n{TO_BOB}")
+    said = ("Alert-Info: <a>, <intercom>, <b>", "Answer-Mode: Auto", "P-Auto-Answer: 1", "X-Odd:")
+    invite = INVITE.replace("X-Odd:", "\n    ".join(said), 1)
     assert one(office.receive(invite), "INVITE").message.named(b"Alert-Info") == left
 
 

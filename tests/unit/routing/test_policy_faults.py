@@ -13,7 +13,7 @@ import pytest
 from proxy.limits.bounds import POLICY_FAULTS
 from proxy.registrar.lookup import target_for
 from proxy.routing.policy.request import Request
-from proxy.routing.policy_faults import PolicyFaults, is_told
+from proxy.routing.policy_faults import TRACE_CHARACTERS, PolicyFaults, is_told, place_of
 from proxy.shm.cluster_page import ClusterPage
 from tests.scenarios.world import World, address
 from tests.unit.routing.bench import with_policy
@@ -77,6 +77,7 @@ UNAWAITED = {
     "is_allowed": "if is_allowed(request):\n        request.save()",
     "alias_lookup": "if request.alias_lookup():\n        request.save()",
     "relay_to": "if request.relay_to('carriers'):\n        request.save()",
+    "follow": "request.follow(None)\n    request.save()",
     "sleep": "request.sleep(1)\n    request.save()",
     "http_get": "if request.http_get('http://x/'):\n        request.save()",
     "http_get, kept": "answer = request.http_get('http://x/')\n    answer is not None",
@@ -213,3 +214,31 @@ def test_more_causes_than_anybody_can_read_are_counted_as_one() -> None:
 
 def test_the_log_has_each_power_of_ten() -> None:
     assert [times for times in range(1, 2_001) if is_told(times)] == [1, 10, 100, 1_000]
+
+
+DEEP = """
+def down(depth, which, held):
+    if depth:
+        down(depth - 1, which, held)
+    if which:
+        raise KeyError
+    raise KeyError
+"""
+
+
+def test_a_mistake_is_known_and_explained_by_its_last_lines() -> None:
+    """However deep the policy was by then; what it held there is let go."""
+    script, names = "x" * 900, {"__name__": "proxy_rules"}
+    exec(compile(DEEP, script, "exec"), names)
+    faults, noted = PolicyFaults(), []
+    for depth, which in ((20, 0), (30, 0), (20, 1)):
+        with pytest.raises(KeyError) as raised:
+            names["down"](depth, which, "much")
+        noted.append((*faults.note(raised.value), place_of(raised.value)))
+        assert raised.traceback[-1].locals == {}
+    told = [(times, len(trace), trace[-16:], place) for times, trace, place in noted]
+    assert told == [
+        (1, TRACE_CHARACTERS, "line 7, in down\n", f"{script}:7"),
+        (2, 0, "", f"{script}:7"),
+        (1, TRACE_CHARACTERS, "line 6, in down\n", f"{script}:6"),
+    ]

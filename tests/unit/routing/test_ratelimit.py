@@ -9,6 +9,7 @@ import pytest
 
 from proxy.limits import counters as ids
 from proxy.limits.algorithms import SBT, number_of
+from proxy.limits.bounds import PIPE_LIMIT
 from proxy.routing.policy.request import Request
 from proxy.routing.ratelimit import Declared
 from proxy.shm import pipe_view
@@ -52,7 +53,10 @@ def test_a_second_is_one_wherever_it_begins(tmp_path):
     assert passed == [200, 503, 200]
 
 
-@pytest.mark.parametrize(("own", "declared", "passed"), [((), 1, 1), ((), 3, 3), ((2,), 1, 2)])
+@pytest.mark.parametrize(
+    ("own", "declared", "passed"),
+    [((), 1, 1), ((), 3, 3), ((2,), 1, 2), ((0,), 1, 0), ((PIPE_LIMIT,), 1, 4)],
+)
 def test_a_limit_of_the_policy_stands_before_the_declared_one(tmp_path, own, declared, passed):
     world = world_of(tmp_path, lambda request: request.pipe("trunk", *own))
     world.declared["trunk"] = Declared(declared, SBT)
@@ -101,9 +105,9 @@ def test_a_mistake_of_the_policy_is_answered_500(ask, said, tmp_path):
 
 
 def test_a_name_may_be_made_of_any_bytes_and_of_any_length(tmp_path):
-    name = b"caller:\xff\x00".decode("utf-8", "surrogateescape") + "x" * 5_000
-    world = world_of(tmp_path, lambda request: request.pipe(name, 1, "SBT"))
-    assert statuses(world, 2) == [200, 503]
+    names = (f"caller:{odd}\x00" + "x" * 5_000 for odd in "\udcff\udcfe\udcff")
+    world = world_of(tmp_path, lambda request: request.pipe(next(names), 1, "SBT"))
+    assert statuses(world, 3) == [200, 200, 503]
 
 
 def test_no_room_for_one_more_pipe_refuses_and_is_counted(tmp_path):

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from proxy.routing.privacy import is_nobody
+from proxy.routing.privacy import is_nobody, realm_shown
 from proxy.sip.uri import parse_uri
 from tests.examples.transcript import EXAMPLES
-from tests.unit.routing.bench import with_policy
+from tests.unit.routing.bench import request, with_policy
 from workers.policy_kit import PolicyKit
 
 HIDDEN = {"Privacy": "id", "P-Asserted-Identity": "<tel:+4930>"}
@@ -59,7 +59,8 @@ def test_a_policy_that_sees_answers_tells_nobody_by_that(
     kit = with_policy(tmp_path, "request.relay(request.lookup())", handler)
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     *_, invite = kit.request("INVITE", "sip:bob@example.com", source=CARRIER)
-    *_, answer = kit.answer(invite, 200, headers=HIDDEN)
+    twice = {**HIDDEN, "p-asserted-identity": "<sip:+4930@example.com>"}
+    *_, answer = kit.answer(invite, 200, headers=twice)
     assert (answer.header("X-Seen"), answer.header("P-Asserted-Identity")) == (seen, None)
 
 
@@ -156,3 +157,9 @@ def test_numbers_that_are_nobodys(user: str) -> None:
     assert is_nobody(parse_uri(f"sip:{user}example.com".encode()))
     assert not is_nobody(parse_uri(b"sip:alice@example.com"))
     assert is_nobody(parse_uri(b"sip:alice@anonymous.invalid"))
+
+
+def test_the_realm_of_who_is_nobody_is_that_of_the_first_credentials_we_can_read() -> None:
+    digest = 'Digest username="a", realm="r", nonce="n", uri="sip:x", response="' + "0" * 32 + '"'
+    lines = "|".join(f"Proxy-Authorization: {each}" for each in ("Bearer x", digest))
+    assert realm_shown(request(headers=lines)) == b"r"

@@ -1,0 +1,33 @@
+"""What a policy's changes come to when several meet in one header."""
+
+from __future__ import annotations
+
+from proxy.limits.bounds import DIALOG_CONTACT_BYTES
+from proxy.routing.header_changes import HeaderChanges, change_body, contact_given
+from proxy.routing.identity import Identity
+from proxy.sip.header_ids import CONTACT, CONTENT_TYPE
+from tests.unit.routing.bench import CALLER, request
+
+
+def test_the_value_that_is_given_last_stands_in_the_first_line():
+    changes = HeaderChanges(request(headers="Contact: <sip:a>|m: <sip:b>"))
+    changes.replace(b"Contact", b"<sip:c>")
+    assert (changes.given(CONTACT), changes.final(b"m")) == (b"<sip:c>", [b"<sip:c>"])
+    changes.remove(b"Contact")
+    changes.add(b"m", b"<sip:d>")
+    assert (changes.given(CONTACT), changes.final(b"Contact")) == (b"<sip:d>", [b"<sip:d>"])
+
+
+def test_the_type_that_comes_with_a_body_is_its_type():
+    changes = HeaderChanges(request())
+    changes.add(b"Content-Type", b"text/html")
+    changed = change_body(changes.message, changes, b"plain", b"text/plain")
+    assert (changed.headers(CONTENT_TYPE), changes.insert()) == ([b"text/plain"], b"")
+
+
+def test_a_contact_that_no_call_can_keep_is_not_kept():
+    changes, ours = HeaderChanges(request()), Identity([CALLER], ())
+    longest = b"sip:a@b;".ljust(DIALOG_CONTACT_BYTES, b"x")
+    for uri, kept in ((longest, longest), (longest + b"x", b"")):
+        changes.replace(b"Contact", b"<%b>" % uri)
+        assert contact_given(changes, ours) == kept
