@@ -45,6 +45,7 @@ cdef class StreamLoop(OpenConnections):
     cpdef queue(self, Connection connection, bytes message)
     @cython.locals(written=list, output=list, at=Py_ssize_t, connection=Connection)
     cpdef flush(self)
+    cpdef bytes taken(self, Connection connection)
     cpdef write(self, Connection connection, bytes data)
     @cython.locals(sent=Py_ssize_t)
     cpdef bytes put(self, Connection connection, bytes data)

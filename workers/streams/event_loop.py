@@ -200,10 +200,10 @@ class StreamLoop(OpenConnections):
             rest = self.greeter.go_on(connection, early)
         except (ssl.SSLError, BadMessage) as error:
             self.counters.add(ids.STREAMS_GREETINGS_FAILED, 1)
-            self.write(connection, connection.taken())
+            self.write(connection, self.taken(connection))
             self.close(connection, error.reason or "no TLS")
             return
-        answer = connection.taken()
+        answer = self.taken(connection)
         self.write(connection, answer)
         if connection.state == OPEN:
             self.greeted(connection)
@@ -286,7 +286,7 @@ class StreamLoop(OpenConnections):
         answer = refusal(rest, fault, connection.source) if b"\r\n\r\n" in rest else None
         if answer:
             connection.queue(answer)
-        self.write(connection, connection.taken())
+        self.write(connection, self.taken(connection))
         self.counters.add(ids.STREAMS_UNREADABLE, 1)
         self.close(connection, fault.reason)
 
@@ -351,12 +351,20 @@ class StreamLoop(OpenConnections):
         if not self.written:
             return
         written, self.written = self.written, []
-        output = [connection.taken() for connection in written]
+        output = [self.taken(connection) for connection in written]
         for at, connection in enumerate(written):
             if output[at]:
                 self.write(connection, output[at])
             if connection.has_ended:
                 self.leave(connection)
+
+    def taken(self, connection: Connection) -> bytes:
+        """What is to be written; where TLS is in the midst of something else, it is over."""
+        try:
+            return connection.taken()
+        except ssl.SSLError as error:
+            self.close(connection, error.reason or "TLS")
+            return b""
 
     def write(self, connection: Connection, data: bytes) -> None:
         """Give the socket what it takes; too much that waits ends the connection."""
@@ -390,7 +398,7 @@ class StreamLoop(OpenConnections):
             connection.state = self.greeter.answered(connection)
             if connection.state == OPEN:
                 self.greeted(connection)
-            self.write(connection, connection.taken())
+            self.write(connection, self.taken(connection))
         elif connection.unsent:
             connection.unsent = self.put(connection, connection.unsent)
         if not connection.unsent:

@@ -74,8 +74,8 @@ class Greeter:
             rest = tls.shake_hands(data)
             if rest is None:
                 return b""
+            self._identify(connection, tls)  # first: what follows may begin another handshake
             data = tls.decrypted(rest) if rest else b""
-            self._identify(connection, tls)
             connection.state = self._after_encryption(connection)
         elif connection.state == UPGRADING and connection.tls is not None:
             data = connection.tls.decrypted(data)

@@ -25,6 +25,8 @@ from workers.settings.streams import CertificatePair, TlsSettings
 from workers.streams.greeting import Greeter
 from workers.streams.tls import TlsLayer
 
+HERE = ("127.0.0.1", 0)
+
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
@@ -345,3 +347,26 @@ def test_a_last_word_is_answered_by_ours(settings: TlsSettings) -> None:
         assert not server.loop.connections
         with call(server, client()) as other:
             meanwhile(server, other.unwrap).close()
+
+
+def test_a_trunk_that_tls_lets_nobody_write_to_loses_its_connection(folder: Path) -> None:
+    """Half its ticket has come, which holds our large certificate; so it is in a renegotiation."""
+    path, key = certificate(folder, "trunk.test", stem="large", more=",DNS:many.test" * 1_600)
+    settings = TlsSettings(certificate=path, key=key, server_ca=path, client_ca=path)
+    (context, *_) = Certificates(settings).servers
+    context.num_tickets = 1
+    trunk = TlsLayer(context, True)
+    with harness(transport=TLS, tls=settings) as server, socket.create_server(HERE) as there:
+        to = address_by(address_of(b"127.0.0.1", there.getsockname()[1]), TLS, 0, b"trunk.test")
+        server.send(to, ANSWER % (1, 1))
+        server.turns(2)
+        with there.accept()[0] as accepted:
+            accepted.settimeout(5)
+            while trunk.shake_hands(accepted.recv(65_536)) is None:
+                accepted.sendall(trunk.encrypted(b""))
+                server.turns(3)
+            accepted.sendall(trunk.encrypted(b"")[:-9])
+            server.turns(3)
+            server.send(to, REQUEST % (2, 2))
+            server.turns(1)
+            assert (server.loop.connections, server.workers.unsent) == ({}, [REQUEST % (2, 2)])
