@@ -395,7 +395,11 @@ class StreamLoop(OpenConnections):
             if failure(connection.fd):
                 self.close(connection, "nobody answers there")
                 return
-            connection.state = self.greeter.answered(connection)
+            try:
+                connection.state = self.greeter.answered(connection)
+            except (ValueError, ssl.SSLError):  # a Via may name anything
+                self.close(connection, "TLS cannot ask for that name")
+                return
             if connection.state == OPEN:
                 self.greeted(connection)
             self.write(connection, self.taken(connection))

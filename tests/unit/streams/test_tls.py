@@ -370,3 +370,16 @@ def test_a_trunk_that_tls_lets_nobody_write_to_loses_its_connection(folder: Path
             server.send(to, REQUEST % (2, 2))
             server.turns(1)
             assert (server.loop.connections, server.workers.unsent) == ({}, [REQUEST % (2, 2)])
+
+
+@pytest.mark.parametrize("name", [b"a..test", b"a" * 64, b"a." * 200 + b"test"])
+def test_a_via_with_a_name_that_tls_cannot_ask_for_gets_no_answer(
+    settings: TlsSettings, name: bytes
+) -> None:
+    with harness(transport=TLS, tls=settings) as server, socket.create_server(HERE) as there:
+        port = there.getsockname()[1]
+        answer = (ANSWER % (1, 1)).replace(b"TCP 192.0.2.9", b"TLS %b:%d" % (name, port))
+        answer = answer.replace(b"Call-ID", b"f: <sip:a@b>;tag=1\r\nt: <sip:a@b>\r\nCall-ID")
+        server.send(address_by(address_of(b"127.0.0.1", port), TLS, 7), answer)  # which is gone
+        server.turns(2)
+        assert (server.loop.connections, server.workers.unsent) == ({}, [])
