@@ -21,6 +21,7 @@ from proxy.sip.stun import stun_binding_response
 from proxy.streams.admission import Admission
 from proxy.streams.framing import PING
 from proxy.streams.head import head_of, is_response, pair_of, with_length
+from proxy.streams.websocket import NORMAL
 from workers.streams.connection import CLOSED, CONNECTING, OPEN, PONG, Connection
 from workers.streams.open_connections import (
     GREETING,
@@ -287,7 +288,8 @@ class StreamLoop(OpenConnections):
         if answer:
             connection.queue(answer)
         self.write(connection, self.taken(connection))
-        self.counters.add(ids.STREAMS_UNREADABLE, 1)
+        if connection.frames is None or connection.frames.fault != NORMAL:
+            self.counters.add(ids.STREAMS_UNREADABLE, 1)
         self.close(connection, fault.reason)
 
     # -- out -----------------------------------------------------------------------------------

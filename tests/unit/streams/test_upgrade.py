@@ -7,6 +7,7 @@ from wsproto import ConnectionType, WSConnection
 from wsproto.events import AcceptConnection, Ping, RejectConnection, Request, TextMessage
 
 from proxy.constants import WS
+from proxy.limits.counters import STREAMS_UNREADABLE
 from tests.unit.streams.loop_harness import Harness, again, harness
 from tests.unit.streams.test_event_loop import ANSWER, REQUEST
 
@@ -75,6 +76,7 @@ def test_what_a_browser_says_besides_is_answered(said: bytes, heard: bytes) -> N
         server.turns()
         assert browser.socket.recv(99) == heard
         assert bool(server.loop.connections) == (said[0] == 0x89)
+        assert server.counters.values.get(STREAMS_UNREADABLE, 0) == (said[0] == 0x81)
         browser.socket.close()
 
 
