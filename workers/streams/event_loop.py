@@ -214,6 +214,8 @@ class StreamLoop(OpenConnections):
                 acknowledge(connection.fd)
         if connection.has_ended:
             self.leave(connection)
+        elif connection.tls is not None and connection.tls.has_ended:
+            self.hear_end(connection)
 
     def take_in(self, connection: Connection) -> None:
         """Pass on the messages that end in what has come."""

@@ -383,3 +383,21 @@ def test_a_via_with_a_name_that_tls_cannot_ask_for_gets_no_answer(
         server.send(address_by(address_of(b"127.0.0.1", port), TLS, 7), answer)  # which is gone
         server.turns(2)
         assert (server.loop.connections, server.workers.unsent) == ({}, [])
+
+
+def all_but_greeted(server: Harness, below: socket.socket) -> TlsLayer:
+    """A phone that has the end of its handshake yet to send."""
+    phone, heard = TlsLayer(client(), False), b""
+    while phone.shake_hands(heard) is None:
+        below.sendall(phone.encrypted(b""))
+        server.turns(3)
+        heard = below.recv(65_536)
+    return phone
+
+
+def test_a_last_word_right_behind_the_handshake_is_answered(settings: TlsSettings) -> None:
+    with harness(transport=TLS, tls=settings) as server, server.call() as below:
+        phone = all_but_greeted(server, below)
+        below.sendall(phone.encrypted(ANSWER % (1, 1)) + phone.last_word())
+        server.turns(2)
+        assert (server.workers.messages[0][1], server.loop.connections) == (ANSWER % (1, 1), {})
