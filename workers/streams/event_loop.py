@@ -242,7 +242,7 @@ class StreamLoop(OpenConnections):
             at += len(message)
         if at < size:
             self.take_pieces(connection, data[at:])
-        else:
+        elif size:  # half a record of TLS brings nothing to light, and ends nothing
             connection.begun_at = 0.0
         if connection.has_output():
             self.written.append(connection)

@@ -387,6 +387,7 @@ def test_a_via_with_a_name_that_tls_cannot_ask_for_gets_no_answer(
 
 def all_but_greeted(server: Harness, below: socket.socket) -> TlsLayer:
     """A phone that has the end of its handshake yet to send."""
+    below.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     phone, heard = TlsLayer(client(), False), b""
     while phone.shake_hands(heard) is None:
         below.sendall(phone.encrypted(b""))
@@ -401,3 +402,14 @@ def test_a_last_word_right_behind_the_handshake_is_answered(settings: TlsSetting
         below.sendall(phone.encrypted(ANSWER % (1, 1)) + phone.last_word())
         server.turns(2)
         assert (server.workers.messages[0][1], server.loop.connections) == (ANSWER % (1, 1), {})
+
+
+def test_half_a_record_gives_a_message_no_more_time(settings: TlsSettings) -> None:
+    with harness(transport=TLS, tls=settings) as server, server.call() as below:
+        phone = all_but_greeted(server, below)
+        for piece in (phone.encrypted(REQUEST[:20]), phone.encrypted(REQUEST[20:30])[:9]):
+            below.sendall(piece)
+            server.turns(2)
+        assert server.loop.connections
+        server.loop.timers.fire_due(server.loop.now + 4.5)
+        assert not server.loop.connections
