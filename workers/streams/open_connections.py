@@ -195,7 +195,11 @@ class OpenConnections(Owner):
         if by is None:
             return None
         family = socket.AF_INET6 if to.is_v6 else socket.AF_INET
-        sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        try:
+            sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        except OSError as error:  # the machine has none left
+            self.tell_failure(to, error.strerror or "")
+            return None
         try:
             by.prepare(sock)
             sock.connect((to.host.decode(), to.port))

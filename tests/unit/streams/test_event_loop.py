@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import resource
 import socket
 import struct
 import threading
@@ -593,3 +594,16 @@ def test_what_is_to_leave_by_a_listener_that_is_gone_is_given_back() -> None:
         server.mailbox.inbox.push(STREAM_LISTENERS + 5, to.sockaddr, 0, REQUEST % (1, 1))
         server.turns()
         assert server.workers.unsent == [REQUEST % (1, 1)]
+
+
+def test_a_request_for_which_there_is_no_socket_is_given_back() -> None:
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with harness() as server:
+        server.send(address_by(address_of(b"127.0.0.1", server.port), TCP), REQUEST % (1, 1))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+        try:
+            server.loop.tick([])
+        finally:
+            resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+        assert server.workers.unsent == [REQUEST % (1, 1)]
+        assert [each["reason"] for _, each in server.log.warnings] == ["Too many open files"]
