@@ -154,7 +154,7 @@ def change_body(
     kind = content_type or (message.value(index) if index >= 0 else b"")
     if body and not kind:
         raise ValueError("where there was no body one needs its content_type")
-    if len(message.data) + len(body) > DATAGRAM_BYTES:
+    if len(message.data) - len(message.body) + len(body) > DATAGRAM_BYTES:
         raise ValueError(f"no message has more than {DATAGRAM_BYTES} bytes")
     changes.remove(b"Content-Type")
     if body and index >= 0:

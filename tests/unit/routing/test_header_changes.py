@@ -5,6 +5,7 @@ from __future__ import annotations
 from proxy.limits.bounds import DIALOG_CONTACT_BYTES
 from proxy.routing.header_changes import HeaderChanges, change_body, contact_given
 from proxy.routing.identity import Identity
+from proxy.sip.body import with_body
 from proxy.sip.header_ids import CONTACT, CONTENT_TYPE
 from tests.unit.routing.bench import CALLER, request
 
@@ -31,3 +32,8 @@ def test_a_contact_that_no_call_can_keep_is_not_kept():
     for uri, kept in ((longest, longest), (longest + b"x", b"")):
         changes.replace(b"Contact", b"<%b>" % uri)
         assert contact_given(changes, ours) == kept
+
+
+def test_a_large_body_leaves_its_room_to_the_one_that_replaces_it():
+    message = with_body(request(), b"a" * 40_000, b"text/plain")
+    assert change_body(message, HeaderChanges(message), b"b" * 40_000, b"").body == b"b" * 40_000
