@@ -48,13 +48,13 @@ def assign(scope: Scope, statement: Assign) -> None:
         return
     rc = scope.rc if text_of(statement.value) in ("$rc", "$retcode") else None
     if named.base in OWN and rc and (rc == UNFOUND or re.fullmatch(r"-?\d+", rc.text)):
-        scope.results[name_in(scope, named)] = rc
+        _keep_result(scope, name_in(scope, named), rc)
         return
     scope.results.pop(name_in(scope, named), None)
     value = statement.value
     proven = scope.proven(value)
-    if proven and named.base in OWN and not scope.is_shared(name_in(scope, named)):
-        scope.results[name_in(scope, named)] = proven
+    if proven and named.base in OWN:
+        _keep_result(scope, name_in(scope, named), proven)
         return
     if named.base in OWN and not scope.is_read(name_in(scope, named)):
         scope.keep(name_in(scope, named))
@@ -78,6 +78,17 @@ def assign(scope: Scope, statement: Assign) -> None:
         scope.effect(scope.missing(what, "nothing takes this value"))
 
 
+def _keep_result(scope: Scope, name: str, result: Code) -> None:
+    """What a call has returned is known below; it is written for those who cannot know it."""
+    scope.write(name, result)
+    if not scope.number:  # until it is known whether another route changes it
+        scope.keep(name).readers.add(scope.function.name)
+    if scope.is_shared(name):
+        scope.results.pop(name, None)
+    else:
+        scope.results[name] = result
+
+
 def _has_other_name(scope: Scope, named: Named) -> bool:
     """`$avp($var(x))`, where somebody asks for it."""
     is_said = named.base in OWN and "$" in named.argument
@@ -99,6 +110,7 @@ def give(scope: Scope, target: str, code: Code) -> None:
     named = parts(target)
     if named.base in OWN and not _has_other_name(scope, named):
         name = name_in(scope, named)
+        scope.results.pop(name, None)
         if named.base == "var" and KAMAILIO in scope.constants:
             code = _never_null(scope, name, code)
         elif may_miss(code):

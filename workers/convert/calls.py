@@ -478,6 +478,8 @@ def flag(scope: Scope, call: Call) -> Code:
     text = given.text if isinstance(given, Literal) else text_of(given)
     if says_nat(text):
         return Code("request.behind_nat", BOOL) if call.name.startswith("is") else TRUE
+    if "$" in text:
+        scope.remark(f"{text_of(call)}: a flag whose name is not fixed is one of its own", CALLS)
     kind = re.search(r"(?:set|is)(.?)flag", call.name)
     name = flag_name(text)
     name = scope.twins.get((f"{kind[1] if kind else ''}flag", name)) or name

@@ -368,7 +368,9 @@ class Translator(Scope):
         self.unfound_if(test, True, before)
         assigned = self.function.assigned
         self.function.assigned = set(assigned)
+        results = dict(self.results)
         then = self._way(code, True, statement.then)
+        self.results, results = results, self.results
         mine = self.function.assigned if self.path else None
         self.function.assigned = set(assigned)
         after, self.rc = self.path, failed_rc
@@ -377,6 +379,9 @@ class Translator(Scope):
         other = self._way(code, False, statement.other)
         its = self.function.assigned if self.path else mine
         self.function.assigned = (its or set()) & (mine if mine is not None else its or set())
+        if after:  # what both ways know
+            known = self.results if self.path else results
+            self.results = {name: each for name, each in results.items() if known.get(name) == each}
         acted = after.acted, self.path.acted
         self.path = after.joined(self.path) if after or self.path else Path({})
         self.rc = failed_rc
@@ -607,7 +612,7 @@ class Translator(Scope):
     def _while(self, statement: While, rc: Code | None) -> None:
         outer, assigned, marks = self.loop, self.function.assigned, len(self.account.marks)
         while True:  # each round begins with what those before it have done
-            before = self.path.copy()
+            before, self.results = self.path.copy(), {}
             del self.account.marks[marks:]
             self.function.assigned = set(assigned)
             self.loop = loop = Breaks(len(self.function.inlined), [])
@@ -617,7 +622,7 @@ class Translator(Scope):
             self.path = before.joined(self.path)
             if self.path == before:
                 break
-        self.path = reduce(Path.joined, loop.paths, asked)
+        self.path, self.results = reduce(Path.joined, loop.paths, asked), {}
         self.loop, self.function.assigned = outer, assigned  # there may be no round at all
         if body or not is_quiet(code):
             self.nodes.append(Loop(code, body))

@@ -231,7 +231,7 @@ _USUAL: Final = {"rp": "({} or 5060)", "rP": '({} or b"udp").decode()'}
 
 
 def _level(text: str) -> int:
-    return ADDED if " + " in text else 9
+    return ADDED if " + " in text or " % " in text else 9
 
 
 # Whatever sends an answer is no sender of the request.
@@ -350,7 +350,10 @@ def _user(scope: Scope, named: Named) -> Code:
     name = "realm" if named.base in ("ar", "ad") else "name"
     if "user" in scope.function.assigned:
         return Code(f"user.{name}", BYTES)
-    return Code("claimed_user(request)", BYTES) if name == "name" else literal("")
+    if name == "name":
+        return Code("claimed_user(request)", BYTES)
+    scope.remark(f"${named.base} is empty here: it is user.realm, after authorize()", CALLS)
+    return literal("")
 
 
 def _accounted(scope: Scope, named: Named) -> Code:

@@ -1,4 +1,4 @@
-"""Single lines of scripts, and what `sipherd convert` makes of each: lines.txt, routes.txt.
+"""Single lines of scripts, and what becomes of each: lines.txt, routes.txt, calls.txt.
 
 Behind each line stands what becomes of it before `t_relay()`, and of that. What is to be decided
 (!) and settings come first; `end` is the end of the script, `refuse` an error, and ¶ a new line.
@@ -17,8 +17,12 @@ import pytest
 from tests.recorded import recorded, sections
 from tests.unit.convert.test_pieces import WIDTH, said
 
-FILES = [Path(__file__).parent / name for name in ("lines.txt", "routes.txt")]
-SECTIONS = [pytest.param(path, *each, id=each[0]) for path in FILES for each in sections(path)]
+FILES = [Path(__file__).parent / name for name in ("lines.txt", "routes.txt", "calls.txt")]
+SECTIONS = [
+    pytest.param(path, *each, id=f"{path.stem}: {each[0]}")
+    for path in FILES
+    for each in sections(path)
+]
 SHORT = (
     (r"   <- .*|  +#.*|x\.cfg:\d+ ", ""),
     (r'\[storage\] urls = \["sqlite:///sipherd.db"\].*\n', ""),
