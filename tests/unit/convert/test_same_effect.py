@@ -363,7 +363,7 @@ def test_as_many_gateways_are_tried_as_the_script_has_asked_for(tmp_path):
 
 @pytest.mark.parametrize(
     ("how", "file", "said"),
-    [("0", "routing.py", "key=request.message.call_id"), ("8", "sipherd.toml", "priority = 90")],
+    [("0", "routing.py", "key=request.message.call_id"), ("8", "sipherd.toml", "priority = 1 ")],
 )
 def test_the_gateways_of_a_list_are_called(tmp_path, how, file, said):
     (tmp_path / "dispatcher.list").write_text("1 sip:192.0.2.50 0 10\n")
