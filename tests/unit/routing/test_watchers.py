@@ -126,6 +126,8 @@ def test_who_watches_too_many_gets_no_more(office):
     assert office.world.count("sipherd:subscriptions_refused") == 1
     (said,) = [each for _, event, each in office.world.log.events if "refused" in event]
     assert str(said.pop("reason")) == "who watches 1000 users gets no more"
+    office.notifying.hear(listed([]))
+    assert office.subscribe("101", "103").status == 200, "he has given some up"
     who = {"watcher": b"sip:101@example.com", "source": b"192.0.2.1"}
     assert said == {"watched": b"103@example.com", **who}
 

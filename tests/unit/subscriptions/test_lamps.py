@@ -452,8 +452,63 @@ def test_who_begins_anew_tells_the_truth_within_a_minute(office):
     assert len(office.phones["103"].notified) == told
 
 
+def test_who_has_missed_changes_looks_at_once_at_those_whom_he_knows(office):
+    office.world.wait(70)
+    ring(office, "101", "102", 0)
+    office.turn(1)
+    office.send(office.phones["102"], office.phones["102"].reply(486, "INVITE"))
+    office.reader.resume()
+    for user in (b"101", b"102"):
+        office.notifier.found(user + b"@example.com", office.world.now, office.world.worker.wall)
+    office.turn(1)
+    assert lit(office) == {}
+
+
+def test_one_watcher_who_was_told_lately_is_reason_to_tell_again(office):
+    office.world.wait(70)
+    office.subscribe("103", "102"), office.turn(1.5)
+    told = len(office.phones["103"].notified)
+    office.notifier.doubt(office.world.now, everything=False)
+    office.turn()
+    assert len(office.phones["103"].notified) == told + 1
+
+
+def test_a_node_whose_clock_is_behind_begins_with_the_first_number(tmp_path):
+    office = Office(tmp_path, "101", "102")
+    office.subscribe("101", "102")
+    office.notifier.subscribed(b"102@example.com", office.world.now)
+    office.notifier.tick(office.world.now, office.world.worker.wall_ms - 5_000)
+    assert [one.message.cseq for one in office.world.collect()] == [1]
+
+
+def test_presence_is_told_beside_lamps(office):
+    del office.phones["103"].subscriptions["102"]
+    office.subscribe("103", "102", event="presence", call_id="another")
+    office.turn(1)
+    assert office.phones["103"].lamps["102"] == "open"
+
+
+def test_a_call_concerns_both_users_and_both_telephones_also_when_it_is_gone(office):
+    ring(office, "101", "102")
+    ((key, _),) = office.world.dialog_table.scan(0, 9)[0]
+    phones = {b"101@192.0.2.1 192.0.2.1", b"102@192.0.2.2 192.0.2.2"}
+    assert office.notifier.calls.read(key, None) - {b""} == {
+        b"101@example.com",
+        b"102@example.com",
+        *phones,
+    }
+
+
+def test_of_two_calls_that_ring_the_older_one_is_shown(tmp_path):
+    office = Office(tmp_path, "101", "102", "103", shows_callers=True)
+    office.subscribe("101", "102")
+    ring(office, "103", "102"), ring(office, "101", "102")
+    assert b'<remote><identity display="103">' in office.phones["101"].notified[-1].body
+
+
 def test_who_subscribes_while_nobody_notifies_is_told_at_once(office):
     """The process was killed, and the next one begins some seconds later."""
+    office.world.wait(70)  # the others have watched for a while
     del office.phones["103"].subscriptions["102"]
     office.subscribe("103", "102", call_id="meanwhile")
     office.world.wait(5)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from proxy.limits.bounds import WATCHERS_TOGETHER
 from proxy.registrar.binding import Binding
 from proxy.shm.location_table import LocationTable
-from proxy.subscriptions.subscriptions import Subscriptions, keys_of, name_of, watchers_in
+from proxy.subscriptions.subscriptions import Subscriptions, event_in, keys_of, name_of, watchers_in
 from proxy.versions.hlc import HybridClock
 from tests.unit.registrar.conftest import OvertakenTable
 
@@ -36,6 +36,17 @@ def test_what_is_said_last_is_newest_though_our_clock_is_behind(tmp_path):
         assert node.put(AOR, watcher_named(b"1"), NOW * 1_000 + lead_ms)
         versions += [each.version for each in node.of(AOR)]
     assert versions[0] < versions[1]
+
+
+def test_a_watcher_is_found_by_his_whole_name_or_contact(tmp_path):
+    subscriptions = Subscriptions(LocationTable.create(str(tmp_path / "w"), 100), HybridClock())
+    assert subscriptions.put(AOR, watcher_named(b"21", b"sip:104@192.0.2.44"), NOW * 1_000)
+    assert subscriptions.find(AOR, name_of(b"1", b"t")) is None
+    assert subscriptions.of_phone(AOR, b"sip:104@192.0.2.4") == []
+
+
+def test_an_event_package_is_the_same_however_it_is_written():
+    assert event_in(b"Presence ;id=1") == b"presence"
 
 
 def test_two_workers_may_take_watchers_of_one_user_at_once(tmp_path):

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.dialog.decoded import Leg
+from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.lookup import lookup
 from proxy.shm.location_table import LocationTable
 from proxy.subscriptions.documents import presence_of
-from proxy.subscriptions.user_calls import is_at, telephone_of, telephones
+from proxy.subscriptions.user_calls import Part, is_at, telephone_of, telephones
 
 INSIDE = b"sip:101@192.168.1.10:5060"
 EDGE = b"<sip:edge.example.net;lr>"
@@ -73,5 +73,12 @@ def test_who_answers_no_pings_is_not_there(tmp_path, silent, state):
     table = LocationTable.create(str(tmp_path / "location.table"), 10)
     binding = Binding(INSIDE, b"c", 1)
     binding.silent, binding.q = silent, 0
-    assert commit_bindings(table, b"101@example.com", 0, [binding])
+    other = Binding(b"sip:101@192.0.2.7", b"d", 1)
+    other.silent = True
+    assert commit_bindings(table, b"101@example.com", 0, [binding, other])
     assert f"<basic>{state}</basic>" in presence_of(lookup(table, b"101@example.com", "", 0), [])
+
+
+def test_who_talks_is_on_the_phone_while_another_call_rings():
+    call = DialogRecord(b"key")
+    assert "On the phone" in presence_of([], [Part(call, Leg(b"rings")), Part(call, None)])

@@ -1,0 +1,49 @@
+"""How a worker brings a notice to a watcher, and how long it tries."""
+
+from __future__ import annotations
+
+import pytest
+
+from proxy.registrar.binding import Binding
+from proxy.routing.client.notifying import FIRST, Notifying
+from proxy.subscriptions.notice import Notice
+from proxy.subscriptions.subscriptions import EVENT, TAG, WATCHED, WATCHER
+from tests.scenarios.flow import Flow
+
+
+@pytest.fixture
+def flow(tmp_path):
+    made = Flow(tmp_path)
+    made.run(["world dialogs=16 streams=tcp:192.0.2.100:5060", "phone alice 192.0.2.1:5060"])
+    return made
+
+
+def tell(flow: Flow, number: int, left: int = 60, received: bytes = b"") -> list[str]:
+    """Alice hears of bob."""
+    watcher, worker = Binding(b"sip:alice@192.0.2.1:5060", b"w", 1), flow.world.worker
+    watcher.instance, watcher.received = b"w 1", received
+    names = {WATCHER: b"sip:alice@example.com", WATCHED: b"sip:bob@example.com"}
+    watcher.later = {EVENT: b"dialog", TAG: b"2", **names}
+    notice = Notice(b"bob@example.com", watcher, number, left, b"x")
+    Notifying(worker, worker.dialogs.subscriptions).send(notice.encode())
+    return flow.describe(flow.world.collect())
+
+
+def test_a_watcher_is_told_by_the_connection_that_he_has_now(flow):
+    flow.run(["connect alice"])
+    before = flow.phones["alice"].at.reach
+    flow.run(["connect alice", "register alice"])
+    assert tell(flow, 1, received=before)[0].startswith("alice <- NOTIFY")
+
+
+def test_each_notice_is_another_transaction(flow):
+    flow.run(["show branch"])
+    assert [tell(flow, number)[0][-2:] for number in (1, 2)] == ["#1", "#2"]
+
+
+@pytest.mark.parametrize(("number", "left"), [(FIRST, 60), (FIRST + 1, 60), (FIRST + 1, 0)])
+def test_only_a_first_notice_is_given_up_early_and_only_a_last_one_quietly(flow, number, left):
+    tell(flow, number, left)
+    flow.run(["wait 10.1"])
+    assert bool(flow.run(["wait 30"])) == (number > FIRST)
+    assert [event for _, event, _ in flow.world.log.events] == ["watcher is silent"] * bool(left)
