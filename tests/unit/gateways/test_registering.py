@@ -8,6 +8,7 @@ import pytest
 
 from proxy.gateways.gateway import GatewayEntry
 from proxy.routing.client.registering import STATES, GatewayRegistration, Registering
+from proxy.routing.gateways import Gateways
 from proxy.shm.gateway_table import (
     HEARD_AT,
     MISSES,
@@ -86,6 +87,18 @@ def test_the_timekeeper_asks_as_it_did_before() -> None:
     assert WANTED.message == MESSAGE
 
 
+@pytest.mark.parametrize("part", ["registrar", "aor", "contact", "password"])
+def test_what_makes_another_binding_so_that_the_old_one_is_ended(part: str) -> None:
+    other = WANTED._replace(entry=WANTED.entry._replace(**{part: "sip:x@other.example"}))
+    assert (other.binding == WANTED.binding) == (part == "password")
+
+
+def test_a_gateway_may_be_taken_out_before_it_answers(carrier: Carrier) -> None:
+    sent, worker = carrier.register(), carrier.kit.world.worker
+    worker.gateways = Gateways({}, carrier.table, worker.gateways.uniform)
+    assert (carrier.answer(sent, 200), carrier.kit.log) == ([], [])
+
+
 def test_the_domain_of_the_account_is_asked_by_way_of_the_gateway(carrier: Carrier) -> None:
     sent = carrier.register()
     assert sent.line == "REGISTER sip:provider.example"
@@ -139,7 +152,7 @@ def test_a_registrar_that_wants_it_longer_gets_it_longer(carrier: Carrier) -> No
     (third,) = carrier.answer(second, 423, Min_Expires="660")
     assert third.header("Expires") == "660"
     assert "nc=00000002" in (third.header("Authorization") or "")
-    carrier.answer(third, 200, Contact="<sip:us@192.0.2.100>")  # for as long as we have asked
+    carrier.answer(third, 202, Contact="<sip:us@192.0.2.100>")  # for as long as we have asked
     assert (carrier.state, carrier.seconds) == ("REGISTERED", 660)
 
 

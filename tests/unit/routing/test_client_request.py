@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import weakref
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from proxy.constants import TCP, UDP
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.layout import BYE_TO_CALLEE, BYE_TO_CALLER
+from proxy.dialog.due import Intervals
+from proxy.dialog.layout import BYE_TO_CALLEE, BYE_TO_CALLER, BYES_OPEN
 from proxy.dialog.states import DialogState, EndReason
 from proxy.routing.client.client_request import ClientRequest
-from proxy.routing.client.own_requests import plan_byes
+from proxy.routing.client.own_requests import plan_byes, settle_bye
+from proxy.routing.client.probing import options
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import Sent, World, address
 
@@ -60,6 +63,7 @@ class Asking:
         ("OPTIONS", [], [408], ["OPTIONS"]),
         ("OPTIONS", [180], [408], ["OPTIONS"]),
         ("INVITE", [180, 200], [200], ["INVITE", "ACK"]),
+        ("INVITE", [202], [202], ["INVITE", "ACK"]),
         ("INVITE", [486], [486], ["INVITE", "ACK"]),
         ("INVITE", [], [408], ["INVITE"]),
         ("INVITE", [180], [0], ["INVITE", "CANCEL"]),  # it rings for ever
@@ -102,8 +106,29 @@ def test_the_listener_says_by_what_transport_it_goes(tmp_path):
         assert [one.to.transport for one in world.collect()] == [transport]
 
 
+def test_a_cancel_leaves_where_its_invite_did(tmp_path):
+    world = World(tmp_path, listeners=("192.0.2.100:5060", "192.0.2.100:5070"))
+    bob = Telephone("bob", address("192.0.2.2:5060"))
+    ClientRequest(world.worker, "INVITE", b"x", build, print).send_to(
+        b"sip:192.0.2.2", b"192.0.2.100:5070"
+    )
+    bob.received.append(world.collect()[0].message)
+    world.deliver(bob.reply(180, "INVITE"), bob.at, 1)
+    assert {(one.message.method, one.listener) for one in world.wait(33)} == {("CANCEL", 1)}
+
+
+def test_by_a_connection_a_probe_says_our_name_everywhere(tmp_path):
+    world, uri = World(tmp_path, streams=("tcp:192.0.2.100:5060",)), b"sip:192.0.2.2;transport=tcp"
+    asked = ClientRequest(world.worker, "OPTIONS", b"x", partial(options, uri, b"1@a"), print)
+    asked.send_to(uri, b"", b"sbc.example.net:5060")
+    (sent,) = world.collect()
+    assert sent.message.via.host == b"sbc.example.net"
+    assert sent.header("Contact") == "<sip:sbc.example.net:5060;transport=tcp>"
+    assert sent.header("From") == "<sip:probe@sbc.example.net:5060>;tag=1"
+
+
 def test_what_cannot_leave_is_told_at_once(tmp_path):
-    uris = b"tel:110", b"sip:nowhere.example", b"sip:192.0.2.2", b"sip:[2001:db8::2]"
+    uris = b"tel:110", b"sip:", b"sip:nowhere.example", b"sip:192.0.2.2", b"sip:[2001:db8::2]"
     for number, uri in enumerate(uris):
         (folder := tmp_path / f"{number}").mkdir()
         asking = Asking(folder, "OPTIONS")
@@ -121,6 +146,15 @@ def test_who_ends_a_call_again_after_a_death_has_the_numbers_of_the_first_time()
     assert not plan_byes(record, EndReason.LIFETIME_TIMEOUT, 9)
     assert (leg, record.due) == (planned, 7)
     assert leg.flags == BYE_TO_CALLEE | BYE_TO_CALLER
+
+
+@pytest.mark.parametrize("last", [BYE_TO_CALLEE, BYE_TO_CALLER])
+def test_byes_are_open_until_the_last_of_all_callees_is_over(last):
+    legs = [Leg(b"a", flags=BYE_TO_CALLEE), Leg(b"b", flags=last)]
+    record = DialogRecord(b"key", state=int(DialogState.DELETED), flags=BYES_OPEN, callees=legs)
+    for tag, bit, flags in ((b"a", BYE_TO_CALLEE, BYES_OPEN), (b"b", last, 0)):
+        assert settle_bye(record, tag, bit, 7, Intervals())
+        assert record.flags == flags
 
 
 def test_whoever_has_been_told_is_let_go(tmp_path):

@@ -71,12 +71,25 @@ def test_the_phones_of_a_home_are_called_by_one_way_that_is_as_wanted_as_the_bes
     assert here.reach(asked, CALLED, found) == [near], "it never goes back"
 
 
+def test_a_phone_of_another_home_is_no_more_wanted_than_it_is_there(tmp_path):
+    asked: Any = SimpleNamespace(message=invite(), from_home=False)
+    binding = Binding(b"sip:bob@10.0.0.1")
+    binding.origin, binding.silent = 2, True  # it answers no pings
+    here, (phone,) = homes(BERLIN, {2: MUNICH}), looked_up(tmp_path, [binding])
+    assert here.reach(asked, CALLED, [phone])[0].q < 0
+    assert here.towards(invite(), CALLED, phone) is None, "it has not slept"
+    phone.sleeper = Sleeper._make([b""] * len(Sleeper._fields))
+    assert here.towards(invite(), CALLED, phone).q == phone.q
+
+
 def test_a_home_knows_its_sisters_by_their_signature_for_this_very_call(tmp_path):
     asked: Any = SimpleNamespace(message=invite(), from_home=False)
     (away,) = homes(BERLIN, {2: MUNICH}).reach(asked, CALLED, phones(tmp_path, (2, 1)))
     munich = homes(MUNICH, {1: BERLIN})
     assert munich.vouches_for(invite(route=away.path))
+    assert munich.vouches_for(invite(route=b"<sip:192.0.2.7;lr>, " + away.path))
     assert not munich.vouches_for(invite(b"another", away.path))
+    assert not munich.vouches_for(parse(invite(route=away.path).data.replace(b"tag=a", b"tag=b")))
     assert not homes(BERLIN, {2: MUNICH}).vouches_for(invite(route=away.path))
 
 

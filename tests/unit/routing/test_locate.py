@@ -39,10 +39,26 @@ def test_next_hops_are_the_same_if_all_is():
     assert [[one == other for one in HOPS].count(True) for other in HOPS] == [1] * len(HOPS)
 
 
-@pytest.mark.parametrize(("way", "port"), [(b"", 5060), (b"tcp", 5060), (b"tls", 5061)])
+@pytest.mark.parametrize(
+    ("way", "port"), [(b"", 5060), (b"udp", 5060), (b"tcp", 5060), (b"tls", 5061)]
+)
 def test_each_transport_has_a_port_where_none_is_named(way, port):
     assert known_hop(NextHop(b"192.0.2.7", 0, way)).port == port
-    assert known_hop(NextHop(b"192.0.2.7", 7, way)).port == 7
+    named = known_hop(NextHop(b"192.0.2.7", 7, way))
+    assert (named.port, named.name) == (7, b"192.0.2.7" if way == b"tls" else b"")
+
+
+def test_the_longest_name_is_asked_for_and_wanted_of_a_certificate_as_the_dns_writes_it():
+    name = b".".join([b"x" * 63] * 4)[:253]
+    located, _ = search(NextHop(name.upper() + b".", 1, b"tls"), {(name, "A"): a(b"192.0.2.7")})
+    assert [each.name for each in located.targets] == [name]
+
+
+def test_an_answer_that_may_not_be_kept_takes_no_other_ones_place():
+    cache, kept = DnsCache(capacity=1), Query(b"a", "A")
+    cache.put(kept, a(b"192.0.2.7"), 0)
+    cache.put(Query(b"b", "A"), DnsAnswer((b"192.0.2.8",), 0), 0)
+    assert cache.get(kept, 0) == a(b"192.0.2.7")
 
 
 def search(hop: NextHop, zone: Zone, **settings: Any) -> tuple[Located, list[Query]]:

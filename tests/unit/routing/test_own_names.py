@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from proxy.routing.next_hop.locate import Located
 from proxy.routing.next_hop.own_names import MOST_OPEN, Question
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
@@ -49,6 +50,18 @@ def test_the_first_request(world, route, answer, waits):
         world.answer_dns()
         sent = world.collect()
     assert str(sent[-1]) == answer
+
+
+def test_a_name_is_asked_for_with_its_port_and_transport_and_an_address_not_at_all(world):
+    asked = []
+    world.worker.resolve = lambda *question: (asked.append(question[:3]), question[3](Located(())))
+    for place in ("sip1.example.net:5070;transport=udp", "192.0.2.66"):
+        route = f"Route: <sip:{place};lr>"
+        world.deliver(
+            Telephone(place[:3], ALICE).request("INVITE", "sip:bob@example.com", headers=route),
+            ALICE,
+        )
+    assert asked == [(b"sip1.example.net", 5070, b"udp")]
 
 
 def test_a_user_in_a_route_is_somebody_else(world):

@@ -219,6 +219,7 @@ def test_a_question_becomes_an_answer(tmp_path):
     assert (answer.ok, answer.json(), answer.failure) == (True, {"x": 1}, "")
     assert [sent.line for sent in asking.world.collect()] == ["486 Busy Here"]
     assert (asking.lookups.open, asking.world.worker.pendings.open) == ({}, 0)
+    asking.world.wait(1)  # its deadline
     assert asking.world.count("sipherd:lookups") == 1
     assert asking.world.count("sipherd:lookup_failures") == 0
 
@@ -232,6 +233,14 @@ def test_a_policy_says_what_it_posts_and_how_long_it_waits(tmp_path):
     asking = TellingTheWeb(tmp_path)
     asking.world.deliver(invite(1), PHONE)
     assert asking.questions == [HttpQuestion((7 << 32) + 1, 3, 250, URL, "text/csv", b"a,b")]
+
+
+def test_a_question_has_the_nearest_millisecond_and_never_none(tmp_path):
+    asking = AskingTheWeb(tmp_path)
+    for seconds in (1.001, 0.0001):
+        asking.lookups.ask(URL, None, "", seconds, asking.world.now)
+    assert [each.milliseconds for each in asking.questions] == [1_001, 1]
+    assert rounded(bounds.PENDING_SECONDS + 1) == bounds.PENDING_SECONDS
 
 
 def test_what_is_not_answered_in_time_is_forgotten(tmp_path):
@@ -256,6 +265,7 @@ def test_where_too_many_ask_a_question_fails_at_once(tmp_path, what_is_full):
     asking.world.deliver(invite(1), PHONE)
     assert asking.answers == [HttpAnswer(failure="too many questions are open")]
     assert (asking.lookups.open, pendings.open) == ({}, before)
+    assert asking.world.count("sipherd:pendings_refused") == asking.has_room
     assert asking.world.count("sipherd:lookup_failures") == 1
 
 
@@ -460,13 +470,21 @@ def test_a_value_that_is_too_large_or_a_time_that_is_too_long():
             encode_query("SELECT 1", {}, seconds)
 
 
-@pytest.mark.parametrize("value", ["é", b"abc", b"\xff", 17, -1, 0.5, None, "", b""])
+@pytest.mark.parametrize("value", ["é", b"abc", b"\xff", 17, -1, 0.1234567, None, "", b""])
 def test_values_travel(value):
-    seconds, statement, values = decode_query(encode_query("with x SELECT :a", {"a": value}, 0.25))
+    seconds, statement, values = decode_query(encode_query("with x SELECT :a", {"a": value}, 1.001))
     found = values["a"]
-    assert (seconds, statement) == (0.25, "with x SELECT :a")
+    assert (seconds, statement) == (1.001, "with x SELECT :a")
     assert found == (value.decode("utf-8", "replace") if isinstance(value, bytes) else value)
     assert type(found) is (str if isinstance(value, bytes) else type(value))
+
+
+def test_odd_values():
+    assert decode_query(encode_query("SELECT :a", {"a": "x\udcff"}, 1.0))[2] == {"a": "x?"}
+    with pytest.raises(TypeError, match="not True"):
+        encode_query("SELECT :a", {"a": True}, 1.0)
+    with pytest.raises(ValueError, match="and no other: b"):
+        encode_query("SELECT :a", {"a": 1, "b": 2}, 1.0)
 
 
 def test_a_member_of_an_enumeration_travels_as_its_value():

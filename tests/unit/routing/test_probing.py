@@ -110,6 +110,14 @@ def test_a_name_without_an_address_is_told_from_who_is_unavailable(tmp_path, nam
     assert probed.kit.log == [f"gateway is down { {'gateway': name, 'reason': reason} }"]
 
 
+def test_a_name_server_that_is_silent_has_not_said_that_there_is_no_address(tmp_path):
+    probed = Probed(tmp_path, "gone")
+    probed.kit.world.dns_waits = True
+    for _ in range(3):
+        probed.ask(), probed.kit.advance(2.1)
+    assert probed.kit.log == ["gateway is down {'gateway': 'gone', 'reason': b'no answer'}"]
+
+
 @pytest.mark.parametrize("first", [0, 503])
 @pytest.mark.parametrize(("second", "misses"), [(200, 0), (503, 1), (0, 1)])
 def test_a_name_lives_while_any_of_its_addresses_does(tmp_path, first, second, misses):

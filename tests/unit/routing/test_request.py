@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.constants import TCP
+from proxy.constants import TCP, TLS
 from proxy.errors import BadMessage
 from proxy.registrar.lookup import target_for
 from proxy.routing.policy.request import Request
@@ -139,3 +139,68 @@ def test_nobody_is_a_colleague_who_would_not_be_asked_for_his_password(tmp_path,
     asked = "request.reply(200, f'{request.is_from_colleague} {request.is_from_us}')"
     sent = with_policy(tmp_path, asked).request("OPTIONS", "sip:bob@example.com", caller=caller)
     assert sent[-1].line == f"200 {said}"
+
+
+@pytest.mark.parametrize(
+    ("step", "said"),
+    [
+        ("reply(200, str(request.remove_identity()))", "200 2"),
+        ("reply(699, 'x')", "699 x"),
+        ("reply(700)", "500"),
+        ("reply(200, headers='X: \\0\\r\\n')", "500"),
+        ("reply(200, str(len(request.lookup('sip:bob@example.com'))))", "200 1"),
+        ("reply(200, str(len(request.lookup('sips:bob@example.com'))))", "200 0"),
+        ("reply(200, str(len(request.lookup('sip:deaf@example.com'))))", "200 0"),
+    ],
+)
+def test_what_comes_of_a_step(tmp_path, step, said):
+    kit = with_policy(
+        tmp_path, f"request.save() if request.method == 'REGISTER' else request.{step}"
+    )
+    for user, methods in (("bob", "MESSAGE"), ("deaf", "INVITE")):
+        phone = {"Contact": "<sip:x@192.0.2.2>", "Allow": methods}
+        kit.request("REGISTER", "sip:example.com", to=f"sip:{user}@example.com", headers=phone)
+    names = dict.fromkeys(("P-Asserted-Identity", "Remote-Party-ID"), "<sip:a@b>")
+    assert kit.request("MESSAGE", "sip:x@example.com", headers=names)[-1].line.startswith(said)
+
+
+@pytest.mark.parametrize(
+    ("method", "www", "status"), [("OPTIONS", True, 401), ("REGISTER", False, 407)]
+)
+def test_a_policy_says_as_what_it_asks_for_a_password(tmp_path, method, www, status):
+    kit = with_policy(tmp_path, f"await request.authorize(www={www})", users={"alice": "x"})
+    assert (
+        kit.request(method, "sip:example.com", to="sip:alice@example.com")[-1].message.status
+        == status
+    )
+
+
+def test_a_certificate_has_any_number_of_names(tmp_path):
+    source = address_by(CALLER, TLS, 7, b"a,b,c")
+    assert Request(world(tmp_path).worker, request(), source, 0).peer_names == ("a", "b", "c")
+
+
+TWO = {"c": {"order": "listed", "members": {n: {"uri": f"sip:192.0.2.{n}"} for n in ("50", "51")}}}
+
+
+@pytest.mark.parametrize(
+    ("option", "status", "then"),
+    [
+        ("", 503, ["192.0.2.51:5060 INVITE"]),
+        ("at_most=1", 503, []),
+        ("try_next=[404]", 404, ["192.0.2.51:5060 INVITE"]),
+        ("timeout=0.3", 180, ["192.0.2.50:5060 CANCEL"]),
+        ("silence=0.3", 0, ["192.0.2.51:5060 INVITE"]),
+    ],
+)
+def test_a_policy_says_how_gateways_are_tried(tmp_path, option, status, then):
+    kit = with_policy(tmp_path, f"await request.relay_to(b'c', {option})", gateways=TWO)
+    invite = kit.request("INVITE", "sip:1@example.com")[-1]
+    sent = (kit.answer(invite, status) if status else []) + kit.advance(0.4)
+    assert [str(one)[:22] for one in sent if one.line[:6] in ("INVITE", "CANCEL")][:1] == then
+
+
+def test_the_number_that_is_routed_is_the_one_that_a_policy_has_made(tmp_path):
+    steps = "request.change_uri(user='2')\nawait request.relay_to(request.routes())"
+    kit = with_policy(tmp_path, steps, gateways=TWO, routes={"1": ["50"], "2": ["51"]})
+    assert kit.request("INVITE", "sip:1@example.com")[-1].to.host == b"192.0.2.51"

@@ -22,7 +22,7 @@ async def on_request(request):
         request.save()
         return
     answer = await request.send_request(
-        "MESSAGE", request.uri.raw, caller="sip:desk@example.com", body="Hello", timeout=5
+        "MESSAGE", request.uri.raw, caller="sip:desk@example.com", body="Grüße", timeout=5
     )
     said = answer.response.reason if answer.response else b""
     request.reply(200, f"{answer.status} {said.decode()}".strip())
@@ -43,7 +43,7 @@ def test_a_user_gets_it_on_all_phones(tmp_path):
         "192.0.2.2:5060 MESSAGE sip:bob@192.0.2.2:5060",
         "192.0.2.3:4000 MESSAGE sip:bob@10.0.0.3:5060",
     }
-    assert desk.message.body == b"Hello"
+    assert (desk.message.body.decode(), desk.header("To")) == ("Grüße", "<sip:bob@example.com>")
     assert desk.message.call_id == mobile.message.call_id
     assert desk.header("Content-Type") == "text/plain"
     assert desk.header("Contact") is desk.header("Route") is None
@@ -230,6 +230,7 @@ async def on_request(request):
         ("'MESSAGE', 'sip:a@example.com', caller='tel:1'", 400),
         ("'MESSAGE', 'sip:a@b>\\r\\nX: y'", 400),
         ("'MESSAGE', 'sip:a@b;x=y z'", 400),
+        ("'MESSAGE', 'sip:a@b', caller='sip:a@b;x=>;tag=1'", 400),
         ("'MESSAGE', 'tel:1'", 400),
     ],
 )
@@ -244,7 +245,7 @@ def test_what_is_not_sent(tmp_path, arguments, status):
 
 
 def test_what_is_for_the_server_alone_to_write():
-    for method in ("INVITE", "ACK", "CANCEL", "BYE", "PRACK", "UPDATE", "message"):
+    for method in ("INVITE", "ACK", "CANCEL", "BYE", "PRACK", "UPDATE", "message", "INFO x"):
         with pytest.raises(ValueError, match=f"a policy sends no {method} of its own"):
             checked(Wanted(method, b"sip:a@b", b"sip:c@d", b"", b""))
     names = "Via v From f To t Call-ID i CSeq Max-Forwards Contact m Route Record-Route l"
@@ -256,10 +257,11 @@ def test_what_is_for_the_server_alone_to_write():
 
 def test_a_phone_behind_a_proxy_gets_it_by_that(tmp_path):
     kit = office(tmp_path)
-    kit.register("sip:bob@example.com", "sip:bob@10.0.0.7:5060", path="<sip:192.0.2.70;lr>")
+    path = "<sip:192.0.2.70;lr>, <sip:192.0.2.71;lr>"
+    kit.register("sip:bob@example.com", "sip:bob@10.0.0.7:5060", path=path)
     (sent,) = kit.request("OPTIONS", "sip:bob@example.com")
     assert str(sent) == "192.0.2.70:5060 MESSAGE sip:bob@10.0.0.7:5060"
-    assert sent.header("Route") == "<sip:192.0.2.70;lr>"
+    assert sent.header("Route") == path
 
 
 def test_a_full_worker_sends_nothing_of_its_own(tmp_path):

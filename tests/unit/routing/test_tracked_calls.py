@@ -9,7 +9,8 @@ import pytest
 from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.due import OPTIONS_PING
 from proxy.dialog.rules import DialogRules
-from proxy.dialog.states import DialogState
+from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.within import Content
 from proxy.routing.client.own_requests import END_HEADERS
 from proxy.routing.policy.request import Request
 from proxy.routing.reasons import LONGEST
@@ -283,14 +284,69 @@ def test_a_bye_has_what_an_operator_adds_if_it_is_header_lines(
     assert flow.phones["bob"].last("BYE").named(b"X") == told
 
 
-def test_an_operator_who_ends_a_call_that_rings_ends_no_other(tmp_path: Path) -> None:
+def sent_by(flow: Flow, *steps: str) -> list[str]:
+    """Who gets which requests at the next sweep."""
+    flow.run([*steps])
+    return sorted(line.partition(" sip")[0] for line in flow.run(["sweep"])[1:])
+
+
+@pytest.mark.parametrize("side", ["alice", "bob"])
+def test_who_has_connected_again_gets_his_bye_by_the_new_connection(tmp_path, side):
+    flow = Flow(tmp_path)
+    flow.run(["world dialogs=99 streams=tcp:192.0.2.100:5060"])
+    for number, name in enumerate(("alice", "bob"), 1):
+        flow.run([f"phone {name} 192.0.2.{number}:5060", f"connect {name}", f"register {name}"])
+    flow.run(["invite alice bob", "reply bob 200", "ack alice"])
+    told = sent_by(flow, f"connect {side}", f"register {side}", "end alice-2")
+    assert told == ["alice <- BYE", "bob <- BYE"]
+
+
+def test_of_two_who_have_answered_each_gets_a_bye_and_only_who_has_his_ack_a_ping(tmp_path):
+    flow = Flow(tmp_path)
+    flow.run(["world dialogs=99 policy=watched", "registered alice 192.0.2.1:5060"])
+    flow.run(["registered bob 192.0.2.2:5060", "registered desk 192.0.2.3:5060 user=bob"])
+    flow.run(["invite alice bob", "reply bob 200", "reply desk 200", "ack alice tag=bob"])
+    assert sent_by(flow, "wait 30") == ["alice <- OPTIONS", "bob <- OPTIONS"]
+    assert sent_by(flow, "end alice-2") == [*["alice <- BYE"] * 2, "bob <- BYE", "desk <- BYE"]
+
+
+def test_both_sides_may_get_a_request_of_the_same_number(flow: Flow) -> None:
+    (record,) = records(flow.world.dialog_table)
+    for to_caller in (False, True):
+        flow.world.joints.own.send(
+            record, record.callees[0], to_caller, "INFO", 9, print, Content()
+        )
+    assert [one.to for one in flow.world.collect()] == [flow.phones[n].at for n in ("bob", "alice")]
+
+
+def test_a_ping_in_the_place_of_a_reinvite_ends_a_call_as_that_would(flow: Flow) -> None:
+    """Nobody has described his media, so a re-INVITE would ask for an offer."""
+    assert sent_by(flow, "wait 300") == ["alice <- OPTIONS", "bob <- OPTIONS"]
+    flow.run(["reply bob 481 OPTIONS"])
+    assert records(flow.world.dialog_table)[0].end_reason == EndReason.REINVITE_PING_TIMEOUT
+
+
+def test_a_gateway_that_has_called_gets_its_login_with_the_next_of_its_numbers(tmp_path):
+    trunk = {
+        "t": {"members": {"north": {"uri": "sip:192.0.2.50", "username": "us", "password": "x"}}}
+    }
+    kit = with_policy(tmp_path, "request.record_route()\nrequest.relay()", gateways=trunk)
+    invite = kit.request("INVITE", "sip:bob@192.0.2.2", source="192.0.2.50:5060")[-1]
+    kit.follow_up(kit.answer(invite, 200)[0], "ACK")
+    kit.world.joints.end(records(kit.world.dialog_table)[0].key, EndReason.MI_TERMINATION)
+    _, bye = kit.world.collect()
+    (again,) = kit.answer(bye, 407, headers={"Proxy-Authenticate": 'Digest realm="r", nonce="n"'})
+    assert (again.to, again.message.cseq) == (address("192.0.2.50:5060"), bye.message.cseq + 1)
+
+
+@pytest.mark.parametrize("status", [100, 180])
+def test_an_operator_who_ends_a_call_that_rings_ends_no_other(tmp_path: Path, status: int) -> None:
     flow = Flow(tmp_path)
     flow.run(["world dialogs=99"])
     for number, name in enumerate(("alice", "bob", "carol", "dave"), 1):
         flow.run([f"registered {name} 192.0.2.{number}:5060"])
-    flow.run(["invite alice bob", "reply bob 180", "invite carol dave", "reply dave 180"])
-    told = flow.run(["end alice-2", "sweep"])[1:]
-    assert [each.partition(" sip")[0] for each in told] == ["bob <- CANCEL"]
+    flow.run(["invite alice bob", f"reply bob {status}", "invite carol dave", "reply dave 180"])
+    assert sent_by(flow, "end alice-2") == ["bob <- CANCEL"]
 
 
 def test_whether_a_call_is_still_up_is_asked_of_who_has_answered(tmp_path: Path) -> None:
