@@ -2,29 +2,33 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import re
+import select
 import shutil
 import socket
 import sqlite3
 import tomllib
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from proxy.errors import SipherdError
+from proxy.registrar.lookup import target_for
 from proxy.routing.policy.request import Request
 from proxy.sip.header_ids import AUTHORIZATION, PROXY_AUTHORIZATION
+from proxy.sip.message import parse
 from tests.scenarios import policies
 from tests.scenarios.world import World, address
 from workers.convert import command, stage
 from workers.convert.comparison import _example, _old, _plan, _tell, compare
 from workers.convert.conversion import convert
 from workers.convert.preprocessor import Preprocessor
-from workers.convert.scenes import NAMES, PORT, Datagram, Phones, scenes
+from workers.convert.scenes import BOB, NAMES, PORT, Datagram, Phones, first_line, invites, scenes
 from workers.convert.stage import _last_words, is_message
 
 SCENES = Path(__file__).parent / "scenes.txt"
@@ -106,12 +110,13 @@ def test_what_a_script_asks_for_is_played(tmp_path):
     plan = plan_of(
         tmp_path,
         """
-listen=udp:10.1.0.1:5070
+listen=udp:10.1.0.1:5070 advertise 10.1.0.1:5070
+listen=udp:10.1.0.9:65535
 alias=a.example.com
 # 10.1.0.9:5080 and 224.0.0.1, 0.0.0.0, 10.1.0.300, 1.2.3.4.5, 10.0.0.0/8, 10.1.0.8:65536, 240.0.0.1
 request_route {
     if ($rU == "100" || $rU =~ "^00" || $rU =~ "^00" || $rU =~ "^(a b)" || $rU == "*9") exit;
-    if (is_method("SUBSCRIBE|INFO|INVITE|INFO")) exit;
+    if (is_method("SUBSCRIBE|INFO|INVITE|INFO|REFER|NOTIFY|PUBLISH")) exit;
     $du = "sip:10.1.0.7";
     t_relay();
 }
@@ -124,12 +129,13 @@ request_route {
             ("10.1.0.1", 5070),
             ("10.1.0.7", 5060),
             ("10.1.0.9", 5080),
+            ("10.1.0.9", 65535),
             ("192.0.2.50", 5060),
             ("192.0.2.51", 5060),
         ],
         "domain": "a.example.com",
         "numbers": ["100", "00", "*9"],
-        "methods": ["INFO", "SUBSCRIBE"],
+        "methods": ["INFO", "NOTIFY", "PUBLISH", "REFER", "SUBSCRIBE"],
     }
 
 
@@ -140,6 +146,10 @@ def test_a_plan_has_an_end(tmp_path):
     assert (len(plan["places"]), len(plan["numbers"])) == (100, 20)
 
 
+def ha1_of(name: str, domain: str) -> str:
+    return hashlib.md5(f"{name}:{domain}:secret".encode(), usedforsecurity=False).hexdigest()
+
+
 @pytest.mark.skipif(not shutil.which("kamailio"), reason="kamailio is not installed")
 def test_the_old_server_gets_no_database_listener_or_engine_of_the_script(tmp_path):
     script = tmp_path / "script.cfg"
@@ -148,9 +158,12 @@ def test_the_old_server_gets_no_database_listener_or_engine_of_the_script(tmp_pa
 #!substdef "!GONE!moon!g"
 listen=tcp:127.0.0.9:5080
 loadmodule "db_mysql.so"
+# db_postgres.so db_sqlite.so
 loadmodule "tls.so"
+loadmodule "tls_mgm.so"
 loadmodule "GONE.so"
 modparam("moon", "phase", 1)
+loadmodule "sl.so" # honeymoon
 # modparam("usrloc", "db_url", "postgres://a:b@127.0.0.9/c")
 # modparam("rtpengine", "rtpengine_sock", "udp:127.0.0.9:2223")
 # t_relay("udp:127.0.0.9:5060")
@@ -162,13 +175,20 @@ modparam("moon", "phase", 1)
     assert [*filter(None, Path(words[2]).read_text().split("\n"))] == [
         f'#!define DB "text://{tmp_path}/tables"',
         *("listen=udp:127.0.0.1:5070", "children=1", "log_stderror=yes", 'loadmodule "db_text.so"'),
+        *("# db_text.so db_text.so", 'loadmodule "sl.so" # honeymoon'),
         f'# modparam("usrloc", "db_url", "text://{tmp_path}/tables")',
         '# modparam("rtpengine", "rtpengine_sock", "udp:127.0.0.1:9")',
         *('# t_relay("udp:127.0.0.9:5060")', "request_route { exit; }"),
     ]
+    columns, *users = (tmp_path / "tables/subscriber").read_text().splitlines()
+    assert columns.startswith("id(")
+    assert users == [
+        f"{number}:{name}:example.com:secret:{ha1_of(name, 'example.com')}:x"
+        for number, name in enumerate(("alice", "bob"))
+    ]
     script.write_text(head + "request_route { moon_is_full(); }\n")
     (tmp_path / "again").mkdir()
-    with pytest.raises(SipherdError, match=r"take script\.cfg:11: .*; it has no module moon here$"):
+    with pytest.raises(SipherdError, match=r"take script\.cfg:14: .*; it has no module moon here$"):
         _old(tmp_path / "again", Preprocessor(script, {}), plan, "kamailio")
 
 
@@ -179,7 +199,11 @@ def test_differences_are_told(capsys):
             ("a message", []),
             ("BYE", ["x"]),
         ],
-        "sipherd": [("a call", ["bob < INVITE", "alice < 100"]), ("a message", ["alice < 404"])],
+        "sipherd": [
+            ("a call", ["bob < INVITE", "alice < 100"]),
+            ("a message", ["alice < 404"]),
+            ("ACK", ["y"]),
+        ],
     }
     assert not _tell(told, "kamailio")
     assert (
@@ -192,7 +216,10 @@ DIFFERS  a message
 DIFFERS  BYE
     kamailio  x
     sipherd   it does not come to this
-3 steps, 2 differ.
+DIFFERS  ACK
+    kamailio  it does not come to this
+    sipherd   y
+4 steps, 3 differ.
 """
     )
     assert _tell({"kamailio": [], "sipherd": []}, "kamailio")
@@ -200,7 +227,13 @@ DIFFERS  BYE
         _tell({"sipherd": [], "kamailio": "no tm"}, "kamailio")
 
 
-def test_only_old_servers_are_compared_with(tmp_path):
+def test_only_old_servers_are_compared_with_and_only_in_a_network_of_their_own(
+    tmp_path, monkeypatch
+):
+    (tmp_path / "opensips").touch(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(SipherdError, match=r"^opensips and unshare have to be installed"):
+        compare(tmp_path / "x.cfg", {}, "opensips")
     with pytest.raises(SipherdError, match=r"^asterisk is none of kamailio, opensips$"):
         compare(tmp_path / "x.cfg", {}, "asterisk")
 
@@ -209,13 +242,13 @@ def test_only_old_servers_are_compared_with(tmp_path):
     ("log", "said"),
     [
         ("a\nERROR: b\nc\nCRITICAL: d\nERROR: e\nERROR: f\n", "ERROR: b / CRITICAL: d / ERROR: e"),
-        ("a\nb\n", "a / b"),
+        ("a\nb\xe4\n", "a / b\ufffd"),
         ("", "it ended without a word"),
         (f"ERROR {'x' * 600}", f"ERROR {'x' * 494}"),
     ],
 )
 def test_why_a_server_has_not_started(tmp_path, log, said):
-    (tmp_path / "log").write_text(log)
+    (tmp_path / "log").write_text(log, "latin-1")
     assert _last_words(tmp_path / "log") == said
 
 
@@ -233,6 +266,32 @@ def test_a_phone_answers_a_registrar_and_acknowledges_any_refusal(tmp_path):
     assert [each.split()[1] for each in server.written] == ["INVITE", "ACK", "INVITE", "ACK"]
 
 
+def test_one_phone_of_a_forked_call_answers_and_a_refused_bye_is_not_answered(tmp_path):
+    async def policy(request: Request) -> None:
+        if request.in_dialog or request.method != "INVITE":
+            request.reply(403)
+        else:
+            request.relay([target_for(f"sip:{name}@{BOB}".encode()) for name in "ab"])
+
+    server = Server(World(tmp_path, policy=policy))
+    steps = [step for step, _ in scenes(Phones(server, "example.com"), [], [])]
+    call = steps[steps.index("a call") : steps.index("a third call")]
+    assert call == ["a call", "it rings", "it is answered", "ACK", "BYE", "another call", "busy"]
+
+
+def test_a_request_within_a_call_takes_the_route_backwards_to_the_contact(tmp_path):
+    server = Server(World(tmp_path))
+    phones = Phones(server, "example.com")
+    bye = phones.request("BYE", "sip:a", BOB, "Record-Route: <sip:127.0.0.8>, <sip:127.0.0.7>").data
+    up = bye.replace(b"BYE sip:a SIP/2.0", b"SIP/2.0 200 \xe4").replace(b":5060>", b":5060>;a=b")
+    phones.within("BYE", "BYE", parse(up))
+    assert re.findall(r"(?m)^(?:BYE|Route:) (\S+)", server.written[0]) == [
+        *(f"sip:bob@{BOB}:5060", "<sip:127.0.0.7>", "<sip:127.0.0.8>")
+    ]
+    assert first_line(up) == "200 \ufffd"
+    assert not any(invites([Datagram(BOB, PORT, bye)]))
+
+
 def test_keep_alives_are_no_messages(tmp_path):
     phones = Phones(Server(World(tmp_path)), "example.com")
     assert is_message(phones.request("OPTIONS", "sip:example.com").data)
@@ -242,7 +301,7 @@ def test_keep_alives_are_no_messages(tmp_path):
 def test_our_side_has_the_users_alone_and_a_difference_is_status_1(tmp_path, monkeypatch, capsys):
     """In place of the network of its own stands a program that keeps what it was given."""
     told = json.dumps({"opensips": [["a call", ["x"]]], "sipherd": [["a call", []]]})
-    keeps = f'for last; do :; done; cd "${{last%/*}}"; cp -r . {tmp_path}/kept'
+    keeps = f'for last; do :; done; cd "${{last%/*}}"; echo "$@" > words; cp -r . {tmp_path}/kept'
     programs = {"opensips": "", "unshare": "", "setpriv": f"{keeps}; echo '{told}' > told.json"}
     for name, text in programs.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
@@ -253,6 +312,9 @@ socket=udp:127.0.0.9:5070
 socket=tcp:127.0.0.9:5070
 alias=a.example
 udp_workers=4
+socket=tls:127.0.0.9:5071
+modparam("tls_mgm", "certificate", "a.pem")
+modparam("proto_hep", "hep_id", "[a]127.0.0.9:9060")
 modparam("usrloc", "db_url", "mysql://a:b@127.0.0.9/c")
 modparam("rtpengine", "rtpengine_sock", "udp:127.0.0.9:2223")
 route { rtpengine_offer("codec-mask=all codec-transcode=PCMA"); $rU = NAME; t_relay(); }
@@ -266,14 +328,16 @@ route { rtpengine_offer("codec-mask=all codec-transcode=PCMA"); $rU = NAME; t_re
     assert theirs[:3] == [f"{tmp_path}/opensips", "-f", f"{folder}/opensips.cfg"]
     assert ours[1:] == ["-m", "workers", "run", "-c", f"{folder}/sipherd.toml"]
     settings = tomllib.loads((kept / "sipherd.toml").read_text())
-    assert "media" not in settings
+    assert settings.keys().isdisjoint(("media", "tls", "trace"))
+    assert " unshare --map-root-user --net " in (kept / "words").read_text()
+    assert "#!define NAME '7'\n" in (kept / "opensips.cfg").read_text()
     assert (settings["listen"], settings["workers"]) == ({"udp": ["127.0.0.9:5070"]}, {"udp": 1})
     assert settings["node"] == {"domains": ["a.example"], "runtime_dir": f"{folder}/var"}
     assert settings["storage"]["urls"] == [f"sqlite:///{folder}/sipherd.db"]
     assert '    pass\n    request.change_uri(user="7")\n' in (kept / "routing.py").read_text()
     with closing(sqlite3.connect(kept / "sipherd.db")) as database:
-        users = database.execute("SELECT username, domain FROM subscriber ORDER BY id").fetchall()
-    assert users == [("alice", "a.example"), ("bob", "a.example")]
+        users = database.execute("SELECT username, domain, ha1 FROM subscriber ORDER BY id")
+        assert [*users] == [(n, "a.example", ha1_of(n, "a.example")) for n in ("alice", "bob")]
 
 
 @pytest.fixture
@@ -309,9 +373,24 @@ def test_a_server_is_ended_after_the_scenes_or_says_why_not(server, tmp_path, mo
     monkeypatch.setattr(stage, "scenes", lambda phones, *asked: [phones.domain, *asked])
     said = Phones(Server(World(tmp_path)), "a").request("OPTIONS", "sip:a").data
     (tmp_path / "said").write_bytes(said)
-    up = f"echo $$ > pid; cat said > /dev/udp/{stage.EVE}/{stage.PORT}; exec sleep 600"
+    up = "echo $$ > pid; sleep 600 & echo $! > child"
+    up += f"; cat said > /dev/udp/{stage.EVE}/{stage.PORT}; exec sleep 600"
     words = ["bash", "-c", up if answers else "echo a; echo b >&2"]
     told = stage.play(plan, words, tmp_path / "log")
     assert told == (["a", ["1"], ["INFO"]] if answers else "a / b")
     assert not (answers and Path("/proc", (tmp_path / "pid").read_text().strip()).exists())
     stage.World(server.getsockname(), []).close()  # the ports are free again
+    if answers:
+        assert server.recv(999).startswith(b"OPTIONS sip:a ")
+        with suppress(ProcessLookupError):  # what it has started ends too
+            child = os.pidfd_open(int((tmp_path / "child").read_text()))
+            select.select([child], [], [])
+            os.close(child)
+
+
+def test_a_server_that_answers_no_stranger_is_played_to_all_the_same(server, tmp_path, monkeypatch):
+    plan = {"host": "127.77.0.1", "port": stage.PORT, "places": [], "domain": "a"}
+    monkeypatch.setattr(stage, "scenes", lambda *_: [])
+    monkeypatch.setattr(stage, "START_S", 0)
+    plan |= {"numbers": [], "methods": []}
+    assert stage.play(plan, ["sleep", "600"], tmp_path / "log") == []
