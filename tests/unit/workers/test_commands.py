@@ -7,6 +7,7 @@ import os
 import re
 import signal
 import socket
+from itertools import groupby
 from mmap import mmap
 from typing import Any
 
@@ -137,6 +138,8 @@ def test_all_statistics_are_numbers(commands):
     everything = commands.call("get_statistics", ["all"])
     assert set(counters.NAMES) < set(everything) == set(commands.call("list_statistics", []))
     assert all(type(value) is int for value in everything.values())
+    groups = [group for group, _ in groupby(name.partition(":")[0] for name in everything)]
+    assert len(groups) == len({*groups}), "those of a group stand together"
 
 
 def test_the_memory_of_each_process(commands):
@@ -156,6 +159,7 @@ def test_the_memory_of_each_process(commands):
     assert reserved + free == total
     assert pieces == 0
     assert commands.call("get_statistics", ["0-total_size"]) == {"pkmem:0-total_size": total}
+    assert found.keys() < commands.call("get_statistics", ["all"]).keys()
 
 
 def test_a_process_that_has_just_ended_has_no_memory():
@@ -189,7 +193,7 @@ def test_every_command_has_help(commands):
 
 def test_every_statistic_has_its_meaning(commands):
     meanings = commands.call("help", ["statistics"])
-    assert all(text[-1:] in {".", "?"} for text in meanings.values())
+    assert all(text[-1:] in {".", "?"} and "\n" not in text for text in meanings.values())
     counted = {name for name in commands.call("list_statistics", []) if name[:6] != "pkmem:"}
     assert counted <= set(meanings)
 
@@ -260,7 +264,7 @@ def test_json_rpc(child):
     assert "ul_dump" in answer["result"]
     assert orjson.loads(answered(endpoint, orjson.dumps({**REQUEST, "id": None})))["result"]
     most = answered(endpoint, orjson.dumps([REQUEST] * control.BATCH))
-    assert len(orjson.loads(most)) == control.BATCH
+    assert (len(orjson.loads(most)), most.count(b"\n")) == (control.BATCH, 1)
     assert answered(endpoint, b"\n") == b""
     for shape in (b"%b", b"[%b]"):
         for name in (b"which", b"ul_dump"):  # the latter in a process of its own
@@ -294,7 +298,7 @@ def test_who_follows_the_tables_is_woken_by_a_command(child):
 
 def test_a_batch_whose_answer_is_too_long(child, monkeypatch):
     monkeypatch.setattr(control, "ANSWER_BYTES", 1_000)
-    answer = orjson.loads(answered(ControlEndpoint(child), orjson.dumps([REQUEST] * 20)))
+    answer = orjson.loads(answered(ControlEndpoint(child), orjson.dumps([3] * 20)))
     assert answer["error"]["message"] == "Answer too long: ask one by one"
 
 
@@ -391,9 +395,12 @@ def test_a_fork_gives_way_to_others_and_leaves_nothing_behind(child, lines, monk
     is_here = [b":%d," % os.getpid() in answered(endpoint, line) for line in asked]
     assert is_here == [True, False, False], "what is long to read is read apart"
     monkeypatch.setattr("workers.control.forks.LONGEST_S", 0.0)
-    error = orjson.loads(answered(endpoint, asking("hang", 1)))["error"]
+    error = orjson.loads(answered(endpoint, asking("hang", 1) + b" " * 80 + b"\t"))["error"]
     assert error["message"] == "Internal error: it has taken too long"
     assert re.search("command failed asked=.*hang.* error=.*too long", lines[-1])
+    assert " " * 80 not in lines[-1]
+    monkeypatch.setattr(endpoint, "_answer", lambda _: signal.pause())
+    assert orjson.loads(answered(endpoint, b"{" * 5_000))["id"] is None
     assert {*os.listdir("/proc/self/fd")} <= {*descriptors}
 
 
@@ -415,6 +422,24 @@ def test_who_has_asked_when_the_process_is_to_end_is_answered(child, monkeypatch
         assert control.run(child) == 0
         assert orjson.loads(client.recv(999, socket.MSG_DONTWAIT))["id"] == 5
     assert not path.exists()
+    os.close(child.stop_fd), os.close(child.parent_fd)
+
+
+def test_the_bell_brings_a_look_and_a_last_scraper_gets_an_answer(child, monkeypatch):
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as client:
+        listener.setblocking(False)
+        client.connect(listener.getsockname())
+        client.sendall(b"GET /health HTTP/1.0\r\n\r\n")
+        monkeypatch.setattr("workers.control.http_endpoint._listen", lambda _: listener)
+        metrics = MetricSettings.model_validate({"listen": "127.0.0.1:9090"})
+        child.config = child.config.model_copy(update={"metrics": metrics})
+        child.stop_fd, child.parent_fd = os.eventfd(0), os.eventfd(0)
+        rung = [child.stop_fd, child.bell]  # by the second sign of life, and by the first
+        monkeypatch.setattr(Child, "beat", lambda _: os.eventfd_write(rung.pop(), 1))
+        monkeypatch.setattr(Child, "rest_s", 3_600.0)
+        monkeypatch.setattr(control, "LAST_ANSWERS_S", 60.0)
+        assert control.run(child) == 0
+        assert (client.recv(12), listener.fileno()) == (b"HTTP/1.1 503", -1)
     os.close(child.stop_fd), os.close(child.parent_fd)
 
 

@@ -8,6 +8,7 @@ import resource
 import socket
 import time
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -21,6 +22,7 @@ from proxy.shm.sources import Sources
 from tests.unit.streams.loop_harness import harness
 from tests.unit.workers.test_live_settings import with_one
 from workers.control.client import NoAnswer, ask
+from workers.control.commands.command import at_once
 from workers.control.connections import Connections, Stream, TooLong, accept
 from workers.control.forks import Forks
 from workers.control.process import LINE_BYTES, ControlEndpoint
@@ -53,6 +55,8 @@ class Door:
                 raise MemoryError
             if line == b"late\n":
                 raise TimeoutError
+            if line == b"gone\n":
+                raise BrokenPipeError
             await stream.send(line)
 
     def client(self) -> socket.socket:
@@ -110,6 +114,7 @@ def test_a_conversation_that_fails_is_ended_and_logged(door, lines):
         client, other = door.client(), door.client()
         assert await said(other, b"hello\n") == b"hello\n"
         assert await said(client, b"fail\n") == await said(door.client(), b"late\n") == b""
+        assert await said(door.client(), b"gone\n") == b""
         assert await said(door.client(), b"\n") == b"\n"
         assert await said(other, b"still here\n") == b"still here\n", "they have left their places"
 
@@ -222,13 +227,13 @@ def test_who_has_asked_by_the_end_is_answered_and_no_longer_heard(door):
     answers = []
 
     async def scenario() -> None:
-        client = door.client()
-        client.sendall(b"last words\n")
+        for client in (door.client(), door.client()):
+            client.sendall(b"last words\n")
         await door.connections.finish(60.0)
-        answers.append(client.recv(100))
+        answers.extend(client.recv(100) for client in door.clients)
 
     door.open(scenario)
-    assert answers == [b"last words\n"]
+    assert answers == [b"last words\n"] * 2
 
 
 def test_the_end_does_not_wait_for_ever_for_who_does_not_read(door):
@@ -252,6 +257,40 @@ def test_who_says_nothing_is_hung_up_on_and_who_ends_is_answered(door, child, mo
     door.open(scenario)
 
 
+def test_who_gives_commands_keeps_his_place_but_not_if_he_reads_nothing(door, child, monkeypatch):
+    monkeypatch.setattr("workers.control.process.CONNECTIONS", 2)
+    endpoint = ControlEndpoint(child)
+    endpoint.commands._commands["much"] = at_once(lambda: "x" * (1 << 20))
+    door.connections = endpoint.connections
+
+    async def scenario() -> None:
+        first, second = door.client(), door.client()
+        for client in (first, second, first):
+            assert await said(client, b"x\n")
+        assert await said(door.client(), b"x\n")
+        assert await said(second, b"x\n") == b""
+        monkeypatch.setattr("workers.control.process.IDLE_S", 0.0)
+        assert b"xxx" in await said(first, b'{"jsonrpc": "2.0", "id": 0.5, "method": "much"}\n')
+        while len(door.connections._open) > 1:
+            await asyncio.sleep(0)
+
+    door.open(scenario)
+
+
+def test_a_connection_knows_its_source_and_outlives_its_reset():
+    async def scenario() -> None:
+        with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as gone:
+            with socket.create_connection(listener.getsockname(), None, ("127.0.0.2", 0)):
+                stream = Stream(accept(listener))
+                assert stream.source == "127.0.0.2"
+                stream.close()
+            stream = Stream(gone)
+            stream.hear_no_more()
+            assert stream.source == ""
+
+    asyncio.run(scenario())
+
+
 def test_whom_a_failed_callback_left_waiting_is_not_left_open(door, child, lines):
     endpoint = ControlEndpoint(child)
     door.connections = endpoint.connections
@@ -262,6 +301,7 @@ def test_whom_a_failed_callback_left_waiting_is_not_left_open(door, child, lines
         client = door.client()
         assert b"Parse error" in await said(client, b"x" * LINE_BYTES + b"\n")
         assert b"too long" in await said(door.client(), b"x" * LINE_BYTES + b"x\n")
+        assert await loop.sock_recv(door.clients[-1], 1) == b""
         reader, writer = os.pipe()
         command = loop.create_task(endpoint.forks.ask(lambda: os.read(reader, 9)))
         await asyncio.sleep(0)  # its process is there, and keeps no connection open
@@ -305,6 +345,7 @@ def test_who_asks_waits_until_the_door_opens_and_for_a_whole_answer(
         assert found == said
 
     monkeypatch.setattr("workers.control.client.is_in_use", starts)
+    monkeypatch.setattr("workers.control.client.LOOK_S", 0.05)
     door = Door(tmp_path, log, CONTROL_SOCKET if answer is None else "soon")
     if answer == b"":
         with socket.socket(socket.AF_UNIX) as left:  # by a server that was killed
@@ -312,6 +353,52 @@ def test_who_asks_waits_until_the_door_opens_and_for_a_whole_answer(
     door.connections = Connections("door", MOST, reply, log)
     door.open(scenario)
     door.listener.close()
+
+
+@pytest.mark.parametrize("reads", [False, True])
+def test_a_slow_answer_is_waited_for_and_a_reset_is_none(tmp_path, log, monkeypatch, reads):
+    async def reply(stream: Stream) -> None:
+        await stream.send(b"[")
+        while len(looks) < 2:
+            await asyncio.sleep(0.001)
+        if reads:  # what is closed with something unread is reset
+            await stream.read()
+            await stream.send(b"1]\n")
+
+    async def scenario() -> None:
+        with nullcontext() if reads else pytest.raises(SipherdError, match="without a whole"):
+            assert await asyncio.to_thread(ask, tmp_path, "ps", []) == [1]
+
+    looks: list[Path] = []
+    monkeypatch.setattr("workers.control.client.LOOK_S", 0.001)
+    monkeypatch.setattr("workers.control.health.is_frozen", looks.append)
+    door = Door(tmp_path, log, CONTROL_SOCKET)
+    door.connections = Connections("door", MOST, reply, log)
+    with door.listener:
+        door.open(scenario)
+
+
+def test_a_process_that_hears_no_more_leaves_the_question_to_the_next(tmp_path, monkeypatch):
+    pairs = [socket.socketpair() for _ in range(3)]
+    for _, there in pairs[:2]:
+        there.shutdown(socket.SHUT_RD)
+    pairs[2][1].sendall(b"[1]\n")
+    doors = (here for here, _ in pairs)
+    monkeypatch.setattr("workers.control.client._connect_now", lambda _: next(doors))
+    with pytest.raises(SipherdError, match="without a whole answer"):
+        ask(tmp_path, "ps", [], 0.0)
+    assert ask(tmp_path, "ps", []) == [1]
+    for here, there in pairs:
+        there.close()
+        assert here.fileno() == -1
+
+
+def test_a_frozen_server_is_not_waited_for(door, tmp_path, monkeypatch):
+    (tmp_path / CONTROL_SOCKET).symlink_to(door.path)
+    monkeypatch.setattr("workers.control.client.LOOK_S", 0.001)
+    monkeypatch.setattr("workers.control.health.is_frozen", lambda _: True)
+    with pytest.raises(NoAnswer, match="the server is frozen"):
+        ask(tmp_path, "ps", [], 3_600.0)
 
 
 def test_a_server_that_takes_no_connections_says_nothing(door, tmp_path):
@@ -333,6 +420,8 @@ def test_what_is_read_ends_with_its_mark_or_the_connection():
         there.sendall(b"\n" + LONGEST + b"rest")
         assert await reading == b"a\r\n\r\n"
         assert await stream.read_until(b"\n", LIMIT) == LONGEST
+        assert await stream.read() == b"rest"
+        there.sendall(b"rest")
         there.shutdown(socket.SHUT_WR)
         assert await stream.read_until(b"\n", LIMIT) == b"rest"
         assert await stream.read_until(b"\n", LIMIT) == b""

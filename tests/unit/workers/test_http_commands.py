@@ -52,18 +52,18 @@ def asked(
     ("said", "status"),
     [
         (None, 401),
-        (login("noc:night"), 200),
+        (login("noc:nighté"), 200),
         (login("noc:nigh"), 401),
-        (login("sipherd:night"), 401),
+        (login("sipherd:nighté"), 401),
         (login("noc:"), 401),
-        (login("noc:night").lower(), 401),
+        (login("noc:nighté").lower(), 401),
     ],
 )
 @pytest.mark.parametrize("first", ["POST /mi", "GET /"])
 def test_only_who_knows_the_password_is_heard(child, monkeypatch, lines, first, said, status):
     monkeypatch.setattr(http_endpoint, "PENALTY_S", 0.0)
     headers = {"Host": LOCAL} | ({"Authorization": said} if said else {})
-    found, body = asked(child, first, headers, b"{}", username="noc", password="night")
+    found, body = asked(child, first, headers, b"{}", username="noc", password="nighté")
     assert found == status
     assert (b"ran {}" in body or b"<!doctype" in body) == (status == 200)
     assert len(lines) == (status == 401 and said is not None)
@@ -77,6 +77,10 @@ def test_only_who_knows_the_password_is_heard(child, monkeypatch, lines, first, 
         ("POST /mi/", {}, 200),
         ("POST /mi", {"Origin": f"http://{LOCAL}"}, 403),
         ("POST /mi", {"Origin": "null"}, 403),
+        ("POST /mi", {"Origin": "https://page.example"}, 403),
+        ("POST /mi", {"Transfer-Encoding": "gzip"}, 501),
+        ("GET /", {"Host": "bücher.example"}, 421),
+        ("POST /", {"Host": LOCAL, "Origin": f"https://{LOCAL}"}, 409),  # behind a web server
         ("GET /mi", {}, 405),
         ("POST /mine", {}, 404),
         ("GET /?q=alice", {"Host": LOCAL}, 200),
@@ -190,6 +194,13 @@ def test_a_button_leads_back_and_a_page_that_fails_says_so(child, monkeypatch):
     endpoint = HttpCommands(child, ADDRESS, None, Commands(child), Forks(child))
     pressed = asyncio.run(endpoint.answer(b"/", b"q=%C3%A4+b"))
     assert (pressed.status, pressed.headers) == (303, (("Location", "/?q=%C3%A4+b"),))
+    assert asyncio.run(endpoint.answer(b"/", b"q=\xff")).status == 303
+    assert b"<h2>Phones</h2>" in asked(child, "GET /?phones=", {})[1]
+    refused = asked(
+        child, "POST /", {"Host": "a", "Origin": "http://a"}, b"gateway=x", changes=True
+    )
+    assert refused[0] == 409
+    assert refused[1] not in (b"\n", b"Conflict\n"), "the command says why"
     assert asked(child, "POST /mi", {}, b" \n")[0] == 400
     assert asked(child, "GET /?" + "a&" * 20, {})[0] == 400, "no form has so many fields"
     monkeypatch.setattr("workers.control.page.Page.render", lambda *_: 1 / 0)
@@ -225,3 +236,30 @@ def test_a_guesser_waits_and_counts_even_if_he_loses_his_place(child, monkeypatc
         listener.bind(str(child.config.node.runtime_dir / "door"))
         listener.listen()
         asyncio.run(play(listener, clients))
+
+
+CHUNKED = b"POST /mi HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n%b0\r\n\r\n"
+
+
+@pytest.mark.parametrize(
+    ("request_", "status"),
+    [
+        (CHUNKED % b"8\r\n\nhost: x\r\n", b"202"),
+        (CHUNKED % b"9\r\n123456789\r\n", b"413"),
+        (CHUNKED % (b"1\r\nx\r\n" * 3), b"202"),
+        (CHUNKED % (b"1\r\nx\r\n" * 4), b"413"),
+        (b"\x16\x03\x01", b"400"),  # TLS, which has no lines
+    ],
+)
+def test_a_body_has_its_bounds_and_a_notification_no_answer(child, monkeypatch, request_, status):
+    monkeypatch.setattr(http_endpoint, "BODY_BYTES", 8)
+    monkeypatch.setattr(http_endpoint, "PIECES", 3)
+    endpoint = HttpCommands(child, ADDRESS, lambda _: asyncio.sleep(0, b""), None, None)
+    assert said_to(endpoint, request_).split()[1] == status
+
+
+def test_who_reads_no_answer_is_not_waited_for(child):
+    endpoint = HttpCommands(child, ADDRESS, lambda _: asyncio.sleep(0, bytes(1 << 22)), None, None)
+    endpoint.answer_s = 0.0
+    with pytest.raises(TimeoutError):
+        said_to(endpoint, CHUNKED % b"1\r\nx\r\n")
