@@ -27,8 +27,9 @@ from proxy.dialog.states import DialogState
 from proxy.errors import ExitStatus, SipherdError
 from proxy.limits import counters, measures
 from proxy.limits.source import source_of
+from proxy.shm.gateway_table import DISABLED, RESIZED
 from proxy.shm.page import Page
-from proxy.shm.worker_table import WorkerCommand, WorkerPhase
+from proxy.shm.worker_table import PLACES, WorkerCommand, WorkerPhase
 from tests.unit.workers.test_cli import called
 from tests.unit.workers.test_live_settings import with_one
 from workers import quick_commands
@@ -49,8 +50,9 @@ from workers.control.stop import stop
 from workers.log_levels import FIRST_WORKER_ROW as ROW_OF_THE_FIRST
 from workers.log_levels import LogLevels
 from workers.logs import Log
-from workers.reload_outcome import ReloadOutcome
+from workers.reload_outcome import RELOADS, ReloadOutcome
 from workers.revision import RevisionBoard
+from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.tables.folder import LOCK, lock_folder
@@ -113,6 +115,16 @@ def test_what_gives_no_sign_of_life(pages):
     assert "the supervisor is frozen" in says(pages, 10_400)[1]
 
 
+def test_a_worker_counts_in_any_place_and_a_supervisor_from_its_first_look(pages):
+    pages.slots.claim(0, 49, "supervisor", 1_001)
+    assert says(pages, 899) == says(pages, -5_000) == (0, "serving")
+    last = PLACES - 1
+    pages.places.enter(last, 1, WorkerCommand.SERVE), pages.places.reach(last, WorkerPhase.SERVING)
+    pages.slots.claim(FIRST_WORKER_ROW + last, 52, "the last", 1_001)
+    pages.slots.beat(FIRST_WORKER_ROW + last, NOW - 3_000)
+    assert says(pages) == (1, "not serving: the last gives no sign of life for 3.0 s")
+
+
 def test_workers_that_are_just_being_replaced_are_not_frozen(pages):
     for place in (0, 1):
         pages.slots.release(FIRST_WORKER_ROW + place)
@@ -136,9 +148,10 @@ def database(state: str, loaded: bool) -> bytes:
     ],
 )
 def test_rows_of_a_database(child, pages, page, status, why):
-    pages.slots.claim(1, 40, "storage", 1_001)
     if page:
         pages.storage.write(page)
+    assert says(pages) == (0, "serving"), "without a database, it is left from an earlier run"
+    pages.slots.claim(1, 40, "storage", 1_001)
     assert says(pages) == (status, why)
     assert judge(pages, NOW, WALL).serves == (status != 1)
     commands = Commands(child)
@@ -164,7 +177,7 @@ PEER = {"node_id": 2, "next_hop": 2, "heard_ms_ago": 90}
     ],
 )
 def test_other_nodes(child, pages, status, peer, why):
-    cluster = {"enabled": True, "synced": True, "why": "", "peers": [PEER | peer], **status}
+    cluster = {"enabled": True, "synced": True, "why": "", "peers": [PEER, PEER | peer], **status}
     page = type(pages.storage).create()
     pages = pages._replace(cluster_status=page)
     assert says(pages)[1].endswith("it has yet to look for the other nodes")
@@ -181,10 +194,11 @@ def test_two_sides_of_a_split_say_so(pages):
     peer = PEER | {"next_hop": 0, "heard_ms_ago": 9_000}
     status = {"enabled": True, "synced": True, "why": "", "peers": [peer]}
     tags = [{"Tag": "vip", "State": "active"}, {"Tag": "night", "State": "backup"}]
+    tags.append({"Tag": "day", "State": "active"})
     page = type(pages.storage).create()
     page.write(json.dumps({"at": WALL, "clusters": [{"status": status, "tags": tags}]}).encode())
     assert says(pages._replace(cluster_status=page))[1].endswith(
-        "node 2 is out of reach for 9 s, and may act for vip as this one does"
+        "node 2 is out of reach for 9 s, and may act for vip, day as this one does"
     )
 
 
@@ -264,6 +278,26 @@ def test_a_server_is_asked_to_stop_once_and_killed_if_it_does_not(waiter, pages,
     assert waiter.signals == [(at, os.getpid(), number) for at, number in signals]
 
 
+def test_a_server_that_takes_the_place_of_one_that_is_gone_is_stopped_too(waiter, monkeypatch):
+    def gone(pid: int, number: int) -> None:
+        waiter.signals.append((pid, number))
+        raise ProcessLookupError
+
+    monkeypatch.setattr(os, "kill", gone)
+    waiter.then = {1: partial((waiter.folder / LOCK).write_text, "4242"), 3: waiter.end}
+    stop(waiter.folder)
+    assert waiter.signals == [(os.getpid(), signal.SIGTERM), (4_242, signal.SIGTERM)]
+
+
+def test_a_server_whose_files_are_not_whole_yet_is_one_that_starts(waiter):
+    for name in ("storage.state", RELOADS):
+        (waiter.folder / name).unlink()
+        (waiter.folder / name).touch()
+    assert health.look(waiter.folder).why == "not serving: the server starts"
+    with pytest.raises(SipherdError, match=f"`kill -HUP {os.getpid()}`, and see its log"):
+        reload(waiter.folder)
+
+
 def test_who_reloads_waits_for_a_reload_that_began_after_he_asked(waiter, child):
     page = child.tables.reloads
     ReloadOutcome(5, 4).write(page)  # one is under way
@@ -294,8 +328,11 @@ def test_who_watches_hears_of_changes_but_not_of_a_moment(waiter, pages):
 
     assert (health.look(waiter.folder).why, waiter.slept) == ("serving", 0)
     Page.create(str(waiter.folder / "cluster.status"))
-    assert health.look(waiter.folder).status is HealthStatus.NOT_SYNCED
+    heard = health.changes(waiter.folder)
+    assert (next(heard).status, waiter.slept) == (HealthStatus.NOT_SYNCED, 0)
     (waiter.folder / "cluster.status").unlink()
+    assert (next(heard).status, waiter.slept) == (HealthStatus.SERVING, 1)
+    waiter.slept = 0
     (file := waiter.folder / "s.toml").write_text('node.runtime_dir = "."')
     waiter.then = {1: partial(beat, 1), 7: partial(beat, NOW), 9: pages.places.stop}
     waiter.then[40] = lambda: 1 / 0  # ends it
@@ -390,16 +427,48 @@ def test_calls_of_other_nodes_count_and_what_nobody_knows_is_left_out(whole):
     for number, value in enumerate((b"a", b"a", b"b")):
         assert table.join(b"trunk\0" + value, bytes([number + 1]) * 16, 0, 0, 1)
     assert table.accept(b"trunk\0b", 2, 1, 4, int(time.time()) + 60, 1)
-    whole.board.set_active(3, 7)
+    whole.board.set_active(3, 7), whole.board.set_active(0, 6)
     found = samples(whole)
     assert found["sipherd_profile_dialogs profile=trunk"] == 3 + 4
     assert found["sipherd_process_edition process=udp worker 1"] == 7
+    assert found["sipherd_configuration_edition"] == 1
     memory = found["sipherd_process_memory_bytes process=supervisor"]
     capacity = found["sipherd_process_memory_capacity_bytes process=supervisor"]
     assert 0 < memory <= capacity == private_memory(os.getpid())["total_size"]
     assert 'sipherd_database_up database=mysql://db"1"/x' in found
     assert "sipherd_peer_unseen cluster=1 node=2" not in found
     assert found["sipherd_cluster_report_age_seconds"] >= 60
+
+
+def test_gateways_without_tracked_calls_have_figures_too(child):
+    members = {name: {"uri": "sip:192.0.2.8", "calls": 5} for name in ("north", "south", "new")}
+    sets = {"c": GatewaySetSettings.model_validate({"members": members})}
+    child.config, table = child.config.model_copy(update={"gateways": sets}), child.tables.gateways
+    table.claim(b"north", 1)
+    table.put(table.claim(b"south", 1), DISABLED, 1)
+    table.put(table.find(b"south"), RESIZED, 0 + 1)
+    found = samples(child)
+    assert [
+        found[f"sipherd_gateway_{figure} gateway={name}"]
+        for name in ("north", "south")
+        for figure in ("enabled", "calls", "capacity")
+    ] == [1, 0, 5, 0, 0, 0]
+    assert not any("gateway=new" in name for name in found), "no worker knows of it yet"
+
+
+def test_each_cluster_counts_and_none_before_it_is_told_of(whole):
+    second = {"status": STATUS | {"cluster_id": 2}, "list": LISTED}
+    known = {"clusters": [*CLUSTER["clusters"], second], "at": wall_ms() + 10**9}
+    whole.tables.cluster_status.write(orjson.dumps(known))
+    found = samples(whole)
+    assert found["sipherd_peer_up cluster=2 node=3"] == 0
+    assert found["sipherd_clusterer_clusterer_nodes"] == 2
+    assert found["sipherd_cluster_report_age_seconds"] == 0, "a clock was set back"
+    for page in (whole.tables.cluster_status, whole.tables.storage):
+        page.write(b"")
+    found = samples(whole)
+    assert found["sipherd_clusterer_clusterer_nodes"] == 0
+    assert not [name for name in found if name.startswith(("sipherd_database_", "sipherd_peer_"))]
 
 
 def test_what_is_read_from_tables_when_somebody_asks(whole):
@@ -414,6 +483,7 @@ def test_what_is_read_from_tables_when_somebody_asks(whole):
     tables.cluster_status.write(orjson.dumps(known))
     for place in (0, 1):
         tables.inbox(place).push(0, b"", 0, bytes(300))
+    assert tables.subscriptions.commit(b"a@example.com", 0, b"record", 2**31, 5)
     statistics = Statistics(whole)
     found = statistics.values(["all"])
     assert {
@@ -424,6 +494,7 @@ def test_what_is_read_from_tables_when_somebody_asks(whole):
         "load:processes_number": 2,
         "dialog:active_dialogs": 2,
         "dialog:early_dialogs": 1,
+        "sipherd:subscriptions": 5,
         "clusterer:clusterer_nodes": 3,
         "clusterer:clusterer_nodes_up": 2,
         "clusterer:clusterer_nodes_down": 1,
@@ -459,6 +530,7 @@ def test_messages_and_times(whole):
     row.add(measures.SENT_METHOD + measures.METHODS.index("INVITE"), 2)
     row.add(measures.SENT_CODE + 503 - measures.FIRST_CODE, 6)
     row.add(measures.RECEIVED_CODE + 486 - measures.FIRST_CODE, 7)
+    row.add(measures.RECEIVED_CODE + 699 - measures.FIRST_CODE, 1)
     row.add(measures.WAITED + 1, 3)
     row.add(measures.WAITED + measures.STEPS - 1, 2)
     row.add(measures.WAITED + measures.STEPS, 5_000_000)
@@ -470,6 +542,7 @@ def test_messages_and_times(whole):
     answers = {name: count for name, count in found.items() if name.startswith("sipherd_responses")}
     assert answers == {
         "sipherd_responses_received_total code=486": 7,
+        "sipherd_responses_received_total code=699": 1,
         "sipherd_responses_sent_total code=503": 6,
     }
     assert found["sipherd_queue_delay_seconds_bucket le=0.0001"] == 0
@@ -491,16 +564,17 @@ garbage
 
 
 def test_drops_by_listener(monkeypatch):
-    monkeypatch.setattr(metrics, "QUEUES", (Path("/a"),))
+    monkeypatch.setattr(metrics, "QUEUES", (Path("/a"), Path("/b")))
     monkeypatch.setattr(metrics, "read_text", lambda path: PROC)
     family = metrics.drops([Endpoint("127.0.0.1", port) for port in (5060, 5061)])
     assert {sample.labels["listener"]: sample.value for sample in family.samples} == {
-        "127.0.0.1:5060": 22,
+        "127.0.0.1:5060": 2 * 22,
         "127.0.0.1:5061": 0,
     }
 
 
 def test_what_is_switched_off_has_no_metrics(child):
+    child.tables.storage.write(orjson.dumps(STORAGE))  # of an earlier run
     found = samples(child)
     assert "sipherd_usrloc_registered_users" in found
     optional = (
@@ -637,6 +711,13 @@ def test_an_answer_is_good_for_a_second(child):
     now += metrics.FRESH_S / 2
     later = asyncio.run(endpoint.answer(b"/metrics"))
     assert b"\nsipherd_core_rcv_requests_total 1.0\n" in later.body
+
+
+def test_the_second_begins_when_the_answer_is_ready(child):
+    times = [11.5, 11.0, 10.0]
+    endpoint = MetricsEndpoint(child, ADDRESS, Forks(child), times.pop)
+    first = asyncio.run(endpoint.answer(b"/metrics"))
+    assert (asyncio.run(endpoint.answer(b"/metrics")).body is first.body, times) == (True, [])
 
 
 def test_a_fault_is_an_answer_and_a_log_line(whole, lines):

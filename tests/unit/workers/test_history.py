@@ -155,6 +155,7 @@ def test_each_event_says_what_belongs_to_it():
     assert "node 3" in told[EventKind.NODE_LOST]
     plain = f"{ALICE.decode()}: registered from 203.0.113.8:5060"
     assert sentence(event._replace(phrase=b""), BOB) == plain
+    assert sentence(event._replace(source=b"", phrase=b""), ALICE) == "registered from here"
     often = event._replace(at_ms=86_400_000, times=2, until_s=NOW)
     assert sentence(often, ALICE).endswith(f", 2 times since {clock(86_400)}")
 
@@ -172,6 +173,7 @@ def test_calls_are_told_from_the_side_of_who_is_asked_about():
     assert sentence(event, b"4930111") == f"called {bob}, {talked}"
     assert sentence(event, b"4930222") == f"{alice} called, {talked}"
     assert sentence(event, b"c1@x") == f"{alice} called {bob}, {talked}"
+    assert sentence(event._replace(who=b"@a", other=b"@b"), b"") == f"@a called @b, {talked}"
 
 
 def test_a_transferred_call_names_who_has_transferred_it(keeper, child):
@@ -263,6 +265,7 @@ def test_a_time_of_another_day_names_the_day():
     year, month, day = time.localtime()[:3]
     before = int(time.mktime((year - 4, month, day, 12, 0, 0, 0, 0, -1)))
     assert clock(before).startswith(f"{year - 4}-")
+    assert "-" in clock(int(time.mktime((year, month, 1 + (day == 1), 12, 0, 0, 0, 0, -1))))
     assert len(clock(int(time.time()))) == len("12:00")
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import time
 from html import unescape
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,12 +14,14 @@ from proxy.gateways import health
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.shm.history import Event, EventKind
+from proxy.tracing.kept_messages import KeptMessage
 from tests.unit.workers.test_live_settings import with_one
 from workers.control.commands import Commands
 from workers.control.health import Health, HealthStatus
-from workers.control.markup import GAP_S, curves, path_of
+from workers.control.markup import GAP_S, LINKED, curves, ladder, link, path_of, state_of
 from workers.control.numbers import digits_of, is_meant
-from workers.control.page import Page
+from workers.control.page import Page, press
+from workers.control.sentences import clock, refusal
 from workers.day_samples import DAY_S, STEP_S, samples_in
 from workers.settings.sections import Config
 from workers.timekeeper.day import DayKeeper
@@ -56,6 +59,12 @@ def page(child, **fields: str) -> str:
     )
 
 
+def page_by(child, about: str = "", **results: object) -> str:
+    """The page where commands give these results."""
+    commands = SimpleNamespace(call=lambda name, _: results.get(name, {}))
+    return Page(child, commands, Health(HealthStatus.SERVING, "")).render({"q": about}).decode()
+
+
 def words(text: str) -> str:
     """What is read of it."""
     return " ".join(unescape(re.sub(r"<[^>]+>", " ", text.partition("<body>")[2])).split())
@@ -69,6 +78,10 @@ def words(text: str) -> str:
         ("+49 (30) 555-100", "030555100@x", True),
         ("0049 30/555100", "+4930555100@x", True),
         ("555100", "4930555100@x", True),
+        ("0049 30 555100", "4930555100@x", True),
+        ("+49 30 555100", "004930555100@x", True),
+        ("0049 30 555100", "994930555100@x", True),
+        ("49 555100", "00555100@x", True),
         ("030 555100", "4940555100@x", False),
         ("030 555100", "555100@x", True),
         ("030 55100", "55100@x", False),
@@ -117,8 +130,69 @@ def test_text_of_others_is_no_markup(field, child, keeper):
     phone.user_agent = evil
     commit_bindings(child.tables.location, evil, 0, [phone])
     for about in ("", ALICE.decode(), evil.decode(), "c1@x", "north"):
-        assert not re.search("<i>|\u202e", page(child, q=about) + page(child, phones=""))
-        assert "<i>" not in page(child, gateway=about)
+        assert not re.search("<i>|\u202e", page(child, q=about))
+    assert not re.search("<i>|\u202e", page(child, phones="") + page(child, phones=evil.decode()))
+    assert "<i>" not in page(child, gateway=evil.decode())
+
+
+def test_a_link_asks_for_what_it_names_and_only_what_can_be_asked_for_is_one():
+    assert link('+1&"', "<") == '<a title="+1&amp;&quot;" href="/?q=%2B1%26%22">&lt;</a>'
+    assert (LINKED.name(b""), state_of("<", False)) == ("?", "<span class=bad>&lt;</span>")
+    assert "<a" not in refusal(CALL._replace(refuser=refusers.LIMIT + b"trunk"), LINKED)
+
+
+def test_a_ladder_shows_whole_messages_as_text_also_those_to_oneself():
+    request = KeptMessage(0, b"<a>", b"<a>", b"c", b"<I> sip:4@x SIP/2.0\r\nTo: <b>\r\n")
+    drawn = ladder([request])
+    assert "colspan=2>&lt;a&gt;</thead>" in drawn
+    assert (
+        "<td class='way' colspan=1><details><summary>&lt;I&gt; →</summary>"
+        "<pre>&lt;I&gt; sip:4@x SIP/2.0\nTo: &lt;b&gt;</pre>"
+    ) in drawn
+
+
+def test_the_headline_names_every_trouble(child, keeper):
+    health.switch(child.tables.gateways, child.tables.gateways.claim(b"south", 1), True, b"No", 0)
+    for number in range(3):
+        keeper.keep(CALL._replace(call_id=b"%d" % number, phrase=b"\xe4", **NORTH))
+    found = Page(child, Commands(child), Health(HealthStatus.NOT_SYNCED, "apart")).render({})
+    assert (
+        r"Apart. Gateway north refused the last 3 calls: 403 \xe4. Gateway south is down: No. Find"
+    ) in words(found.decode())
+    assert (b" autofocus>" in found, "autofocus" in page(child, q="x")) == (True, False)
+
+
+def test_what_is_repeated_counts_by_its_last_time(child, keeper):
+    began = int(time.time()) - DAY_S - 60
+    often = CALL._replace(at_ms=began * 1_000, times=3, until_s=DAY_S - 120, **NORTH)
+    keeper.keep(often)
+    keeper.keep(often._replace(at_ms=(began + 600) * 1_000, until_s=0, code=404, call_id=b"2"))
+    for asked in ("", "north"):
+        found = words(page(child, q=asked))
+        assert re.findall(r"refused: (\d+)", found) == ["403", "404"]
+        assert f"{clock(began + DAY_S - 120)} {ALICE.decode()} called" in found
+        assert "Gateway north refused the last 3 calls" in found
+
+
+def test_a_gateway_has_its_own_past_and_comes_first_when_it_refuses(child, keeper):
+    keeper.keep(Event(EventKind.GATEWAY_UP, CALL.at_ms - 1, b"south"))
+    for number, name in enumerate((b"south", b"south", b"south", b"southern")):
+        refused = CALL._replace(code=500 + number, call_id=b"%d" % number, gateways=name)
+        keeper.keep(refused._replace(at_ms=CALL.at_ms + number, refuser=refusers.GATEWAY + name))
+    found = words(page(child, q="south"))
+    assert re.findall(r"refused: \d+|up again", found) == [
+        *(f"refused: {code}" for code in (502, 501, 500)),
+        "up again",
+    ]
+    assert re.findall(r"(\w+) \w+ 0 of any", words(page(child))) == ["south", "north"]
+
+
+def test_a_phone_is_shown_by_its_whole_name_and_its_bare_address(child):
+    Commands(child).call("ul_add", ["location", "alice", "sip:a@192.0.2.1:7;ob", 60])
+    found = words(page(child, q="alice"))
+    assert re.search(r"Find alice@example.com Registered.* 192.0.2.1:7 Nothing", found)
+    assert "<h2>Gateways" in page(child, q=" "), "nobody is asked for"
+    assert "value='ali'" in page(child, phones=" ali ")
 
 
 def test_a_number_with_its_country_finds_the_past_of_one_without(child, keeper):
@@ -151,6 +225,9 @@ def test_failures_of_one_cause_are_one_line_and_the_last_comes_first(child, keep
         f'{alice} called {bob} : the phone called says 403 "No"',
         f'{alice} called {bob} : refused here: 404 "No"',
     ]
+    for number, who in enumerate((ALICE, BOB)):  # nobody has refused these
+        keeper.keep(CALL._replace(who=who, code=500, call_id=b"x%d" % number))
+    assert len(told()) == 8
     monkeypatch.setattr("workers.control.page.FAILURES", 2)
     assert len(told()) == 2
 
@@ -181,12 +258,21 @@ def test_a_past_has_its_bounds_and_the_last_of_it_is_told(child, keeper, monkeyp
     for about in ("north", ALICE.decode()):
         assert re.findall(r"refused: (\d+)", words(page(child, q=about))) == ["502", "501"]
     assert len(Commands(child).call("history", [ALICE.decode(), 9])["events"]) == 2
+    for town in range(3):
+        keeper.keep(CALL._replace(who=b"4%d777888@x" % town, call_id=b"t%d" % town, code=486))
+    assert words(page(child, q="777888")).count("777888@x") == 2
 
 
 def test_without_changes_there_are_no_buttons(child):
     assert "Switch off" in page(child, gateway="north")
+    press(Commands(child), {"gateway": "north"})  # does not say what is to become of it
+    assert "north up" in words(page(child))
     child.config = with_one(child.config, "control", "changes", False)
-    assert not re.search("<form method|Switch|End", page(child) + page(child, gateway="north"))
+    call = {"ID": "1", "callid": "c", "timestart": 0, "account": "", "from_uri": "", "to_uri": ""}
+    calls = page_by(child, "c", dlg_find={"Dialogs": [call]})
+    assert "rings" in calls
+    shown = page(child) + page(child, gateway="north") + calls
+    assert not re.search("<form method|Switch|End", shown)
 
 
 def test_failures_of_the_last_day(child, keeper):
@@ -212,6 +298,30 @@ def test_a_gateway_is_not_blamed_for_what_others_refuse(child, keeper, monkeypat
         carried = CALL._replace(at_ms=CALL.at_ms + 9 + number, call_id=b"s%d" % number, code=200)
         keeper.keep(carried._replace(gateways=b"south"))
     assert "All is well." in page(child), "nobody knows whose calls it carried before"
+
+
+@pytest.mark.parametrize(("minutes", "is_blamed"), [(30, True), (70, False)])
+def test_refusals_count_between_carried_calls_and_for_an_hour(
+    child, keeper, monkeypatch, minutes, is_blamed
+):
+    monkeypatch.setattr("workers.control.page.LOOKED_AT", 2)
+    now_ms = int(time.time()) * 1_000
+    for ago in (90, 1):
+        carried = CALL._replace(code=200, call_id=b"%d" % ago, gateways=b"south")
+        keeper.keep(carried._replace(at_ms=now_ms - ago * 60_000))
+    keeper.keep(CALL._replace(at_ms=now_ms - minutes * 60_000, times=3, **NORTH))
+    assert ("Gateway north refused" in page(child)) == is_blamed
+
+
+def test_of_others_the_page_shows_the_most_and_what_an_older_version_tells(child, monkeypatch):
+    monkeypatch.setattr("workers.control.page.VALUES", 1)
+    found = page_by(
+        child,
+        list_all_profiles={"Profiles": [{"name": "<p>"}]},
+        profile_get_values=[{"value": "a", "count": 1}, {"value": "bb", "count": 2}],
+        cluster_status={"Clusters": [{}, {"nodes": {"<n>": "late"}}]},
+    )
+    assert words(found).endswith("Calls <p> bb 2 Other nodes Node State <n> late")
 
 
 def test_a_carrier_that_refuses_what_another_takes(child, keeper):
