@@ -11,7 +11,7 @@ from proxy.errors import SipherdError
 from proxy.routing.questions.http_lookup import PUSH_URL
 from proxy.sip.description import description_of
 from workers.policy_kit import PolicyKit
-from workers.testing.policy_kit import credentials
+from workers.testing.policy_kit import as_datagram, credentials
 
 EXAMPLES = Path(__file__).resolve().parents[3] / "conf" / "examples"
 SETTINGS = """
@@ -21,6 +21,7 @@ domains = ["office.example"]
 [listen]
 udp = ["10.0.0.5:5060=203.0.113.5:5060"]
 tcp = ["10.0.0.5:5060=203.0.113.5:5060"]
+ws = ["10.0.0.5:8080"]
 
 [routing]
 script = "routing.py"
@@ -82,6 +83,7 @@ def test_addresses_domains_and_times_hold(kit):
     contact = {"Contact": "<sip:bob@192.0.2.2>;expires=3600"}
     (registered,) = office.request("REGISTER", "sip:office.example", headers=contact, **phone)
     assert registered.header("Contact") == "<sip:bob@192.0.2.2>;expires=600"
+    office.register("sip:carol@10.0.0.5", "sip:carol@192.0.2.3")  # our address is a domain, too
     _, invite = office.request("INVITE", "sip:bob@office.example")
     assert invite.header("Via").startswith("SIP/2.0/UDP 203.0.113.5:5060;")
     office.answer(invite, 180)
@@ -124,7 +126,10 @@ def test_a_call_by_tcp_to_a_gateway_by_tcp(kit):
     assert (trying.to.reach, trying.listener) == (b"192.0.2.1:40000;transport=tcp", invite.listener)
     assert invite.to.reach == b"192.0.2.50:5060;transport=tcp"
     assert invite.header("Via").startswith("SIP/2.0/TCP 203.0.113.5:5060;")
+    assert trying.header("Via").startswith("SIP/2.0/TCP 192.0.2.1:40000;")
     assert office.answer(invite, 486)[-1].line.startswith("486")
+    browser = office.request("INVITE", "sip:1@office.example", source="192.0.2.1:9;transport=ws")
+    assert browser[0].listener == invite.listener + 1
 
 
 def test_sets_of_a_database_are_said_beside_the_file(kit):
@@ -151,9 +156,16 @@ def test_pipes_and_profiles_have_the_names_and_limits_of_the_file(kit):
     assert last == ["INVITE", "INVITE", "486 Bu", "503 Se"]
 
 
-@pytest.mark.parametrize(("at", "named"), [("192.0.2.7", b"IP4 192.0.2.7"), ("[::7]", b"IP6 ::7")])
-def test_the_media_of_a_call_passes_an_engine(kit, at, named):
-    more = f'[dialog]\nenabled = true\n[media]\nrtpengine = ["{at}:2223"]\n'
+@pytest.mark.parametrize(
+    ("media", "named"),
+    [
+        ('rtpengine = ["2 == 192.0.2.6:2223", "192.0.2.7:2223"]', b"IP4 192.0.2.7"),
+        ('rtpengine = ["[::7]:2223"]', b"IP6 ::7"),
+        ('table = "rtpengine"\n[storage]\nurls = ["sqlite:///x.db"]', b"IP4 192.0.2.200"),
+    ],
+)
+def test_the_media_of_a_call_passes_an_engine(kit, media, named):
+    more = f"[dialog]\nenabled = true\n[media]\n{media}\n"
     office = kit(more)
     office.register("sip:bob@office.example", "sip:bob@192.0.2.2:5060")
     _, invite = office.receive(CALL)
@@ -256,6 +268,7 @@ def test_a_header_that_a_request_has_once_is_the_one_that_the_test_gives(kit):
     given = {"From": '"A" <sip:a@office.example>;tag=1', "Call-ID": "mine", "CSeq": "9 MESSAGE"}
     (sent,) = office.request("MESSAGE", "sip:bob@office.example", headers=given)
     assert {name: sent.header(name) for name in given} == given
+    assert sent.header("Contact") is None
 
 
 def test_a_policy_counts_from_zero_what_is_declared_or_anything_without_settings(kit, tmp_path):
@@ -273,3 +286,119 @@ def test_gateways_are_as_many_and_as_large_as_those_of_a_server(kit):
     for calls, port in ((4_999, 300), (5_000, 1)):
         office.gateway("g300", calls=calls)
         assert office.request("INVITE", "sip:1@office.example")[-1].to.port == port
+
+
+def test_the_kit_plays_both_sides_of_a_call_by_the_book(kit):
+    policy = "async def on_request(request):\n    request.log(request.method)\n"
+    policy += "    request.record_route()\n    request.relay(request.lookup() or None)\n"
+    office = kit("", policy, listeners=["10.0.0.5:5060", "10.0.1.5:5060"])
+    office.register("sip:bob@office.example", "sip:bob@10.0.0.2")
+    office.advance(599)
+    far = {"source": "10.0.1.1:5060", "listener": 1}
+    mine = {"Contact": "<sip:mine@10.0.1.1>"}
+    trying, invite = office.request("INVITE", "sip:bob@office.example", headers=mine, **far)
+    assert (trying.listener, invite.message.named(b"Contact")) == (1, [b"<sip:mine@10.0.1.1>"])
+    assert not office.answer(invite, 100)
+    (ringing,) = office.answer(invite, 180, "Rings")
+    assert (ringing.line, ringing.header("Contact")) == ("180 Rings", "<sip:bob@10.0.0.2>")
+    (ok,) = office.answer(invite, 200, headers={"Contact": "<sip:his@10.0.0.2>"})
+    assert ok.message.named(b"Contact") == [b"<sip:his@10.0.0.2>"]
+    sent = [office.follow_up(ok, method, listener=1)[0] for method in ("ACK", "INFO", "BYE")]
+    assert {(each.to.host, each.header("Route")) for each in sent} == {(b"10.0.0.2", None)}
+    assert {(each.listener, each.header("Contact")) for each in sent} == {(0, None)}
+    ack, info, bye = (each.message.cseq for each in sent)
+    assert invite.message.cseq == ack < info < bye
+    (refused,) = office.answer(sent[-1], 481)
+    assert (refused.listener, refused.header("To")) == (1, ok.header("To"))
+    assert refused.header("Contact") is None
+
+
+def test_callers_acknowledge_every_failure_and_hang_up_where_they_called(kit):
+    office = kit(listeners=["10.0.0.5:5060", "10.0.1.5:5060"])
+    office.register("sip:bob@office.example", "sip:bob@10.0.0.2")
+    invites = [office.request("INVITE", "sip:bob@office.example", listener=1)[-1] for _ in range(3)]
+    assert office.answer(invites[0], 302)[-1].line.startswith("302")
+    assert {each.listener for each in office.hang_up()} == {1}
+    sent = [each for _ in range(200) for each in office.advance(0.4)]
+    assert sum(each.to.host == b"192.0.2.1" for each in sent) == 2, "no answer is repeated"
+
+
+def test_what_the_test_says_stands_before_the_file(kit, tmp_path):
+    more = '[gateways.out.members]\na = { uri = "sip:192.0.2.50" }\n'
+    members = {"b": {"uri": "sip:192.0.2.51"}, "off": {"uri": "sip:192.0.2.52", "enabled": False}}
+    last = {"members": {"c": {"uri": "sip:192.0.2.53", "our_name": "we.example"}}}
+    (tmp_path / "other.py").write_text(TO_ROUTES)
+    sets, routes = {"out": {"members": members}, "last": last}, {"": ["off", "b", "c"]}
+    office = kit(more, script=tmp_path / "other.py", gateways=sets, routes=routes)
+    for up, host in ((None, b"192.0.2.51"), (False, b"192.0.2.53"), (True, b"192.0.2.51")):
+        office.gateway("b", up=up)
+        assert office.request("INVITE", "sip:1@office.example")[-1].to.host == host
+    office = kit("", saying("(request.is_for_us, request.gateway.name)"), gateways=sets)
+    (answer,) = office.request("MESSAGE", "sip:1@we.example", source="192.0.2.53:5060")
+    assert answer.line == "299 (True, 'c')"
+
+
+@pytest.mark.parametrize(
+    ("seconds", "host", "is_good"), [(8, 1, True), (99, 1, False), (0, 2, False)]
+)
+def test_a_nonce_is_good_as_long_and_where_the_file_says(kit, seconds, host, is_good):
+    policy = saying("'in'", "if not await request.authorize(): return")
+    office = kit("[auth]\nenabled = true\nnonce_lifetime = 10\nbind_source = true\n", policy)
+    office.users.passwords["alice"] = "x"
+    asked, caller = ("MESSAGE", "sip:bob@office.example"), "sip:alice@office.example"
+    (challenge,) = office.request(*asked, caller=caller)
+    office.advance(seconds)
+    for count in (1, 2):
+        login = dict([credentials(challenge.message, *asked, "alice", "x", count).split(": ", 1)])
+        found = said(office, caller=caller, headers=login, source=f"192.0.2.{host}:5060")
+        assert (found == "in") == is_good
+
+
+def test_a_password_is_given_where_it_was_asked_for_and_only_then(kit):
+    policy = saying("'in'", "if not await request.authorize(): return")
+    two = {"listeners": ["10.0.0.5:5060", "10.0.1.5:5060"], "users": {}}
+    asked = {"caller": "sip:alice@office.example", "password": "x", "listener": 1}
+    (answer,) = kit("", policy, **two).request("MESSAGE", "sip:office.example", **asked)
+    assert (answer.message.status, answer.listener) == (407, 1)
+    office = kit("", "async def on_request(request):\n    request.reply(407, 'No')\n", **two)
+    assert said(office, **asked) == "No"
+
+
+def test_a_policy_finds_the_world_that_the_test_has_made(kit):
+    seen = "(request.ban('192.0.2.9', 7), request.check_source_address(2).context_info, rows.ok)"
+    policy = saying(seen, "rows = await request.sql_query('SELECT :a FROM t', a=1)")
+    office = kit("[flood]\nenabled = true\n", policy)
+    office.add_address(2, "192.0.2.0/24", info="trunk")
+    assert said(office) == "(True, 'trunk', False)"
+    assert office.database.asked == [("SELECT :a FROM t", {"a": 1})]
+
+
+def test_work_by_the_clock_runs_as_on_the_node_that_has_its_tag(kit):
+    work = "from proxy.routing.server import every\n"
+    work += "@every(5, tag='vip')\nasync def work(server):\n    server.log('ran')\n"
+    office = kit("", work + POLICY)
+    office.advance(6)
+    assert office.log[0].startswith("ran ")
+
+
+def test_a_follow_up_takes_the_recorded_route_backwards(kit):
+    policy = "async def on_request(request):\n    request.record_route()\n"
+    office = kit("", policy + "    request.relay(request.lookup() or None)\n")
+    office.register("sip:bob@office.example", "sip:bob@10.0.0.2")
+    _, invite = office.request("INVITE", "sip:bob@office.example")
+    invite.data = invite.data.replace(b"\r\n", b"\r\nRecord-Route: <sip:10.0.0.9;lr>\r\n", 1)
+    (bye,) = office.follow_up(office.answer(invite, 200)[0], "BYE")
+    assert bye.message.named(b"Route") == [b"<sip:10.0.0.9;lr>"]
+
+
+def test_a_table_goes_by_the_clock_of_the_test(kit):
+    keep = "if request.uri.user != b'old': request.table('t').set(request.uri.user, 1, 0.7)"
+    office = kit("[tables.t]\n", saying("request.table('t').get('a')", keep))
+    assert said(office, "a") == "1"
+    office.advance(0.8)
+    assert said(office, "old") == "None"
+
+
+def test_a_message_as_text_has_the_line_ends_of_the_wire():
+    for text in ("\n  A\n  B: 1\n\n  v=0\n", "A\r\nB: 1\r\n\r\nv=0\r\n"):
+        assert as_datagram(text) == b"A\r\nB: 1\r\n\r\nv=0\r\n"
