@@ -8,8 +8,8 @@ import pytest
 
 from proxy.errors import SipherdError
 from tests.unit.convert.test_conversion import ROUTE, body, made_of
-from workers.convert import command, rehearsal
-from workers.convert.code import Code, quoted
+from workers.convert import command, preprocessor, rehearsal
+from workers.convert.code import BOOL, COMPARED, Code, both, either, opposite, quoted, raw, split
 from workers.convert.layout import Fork, Line, Writer, wrapped
 from workers.convert.policy import HELPERS, IMPORTS
 from workers.convert.reading import MOST_BYTES
@@ -101,6 +101,24 @@ def test_a_file_that_includes_itself(tmp_path):
     assert body(made).strip() == "request.relay()"
 
 
+def test_includes_that_multiply_come_to_an_end(tmp_path, monkeypatch):
+    monkeypatch.setattr(preprocessor, "MOST_LINES", 20)
+    (tmp_path / "x.cfg").write_text('include_file "x.cfg"\n' * 2)
+    assert len(preprocessor.Preprocessor(tmp_path / "x.cfg", {}).total) < 50
+
+
+def test_what_stands_in_quotes_or_does_something_is_not_simplified():
+    def compared(text):
+        return Code(text, BOOL, COMPARED)
+
+    assert split("""a == b'"' or b""", (" or ",)) == ["""a == b'"'""", " or b"]
+    assert opposite(compared('f("a == b") is x')).text == 'not f("a == b") is x'
+    assert either(compared("f(request) == 1"), compared("f(request) == 2")).text.count("f(") == 2
+    other, same = compared('request.method != "BYE"'), compared('request.method in ("BYE", "INFO")')
+    assert both(other, same).text == f"{other.text} and {same.text}"
+    assert eval(raw("a\\")) == b"a\\"
+
+
 def test_the_report_names_the_file_and_the_lines_of_each_verdict(tmp_path):
     (tmp_path / "a").mkdir()
     (tmp_path / "a/more.cfg").write_text("include(`part.m4')dnl\nstrip(3);\ndnl\nstrip(4);\n")
@@ -190,6 +208,7 @@ def test_the_tests_of_a_policy_call_its_first_domain_or_address(tmp_path, head, 
     made = made_of(tmp_path, f"{head}\n{ROUTE.format('exit;')}")
     assert made.domain == domain
     assert not made.files["convert.txt"].startswith("\n")
+    assert "Route" not in made.files["convert.txt"] + made.files["routing.py"]  # none is followed
 
 
 def test_the_tests_of_a_policy_have_gateways_like_those_of_its_tables(tmp_path):
