@@ -245,12 +245,12 @@ def test_a_node_that_comes_back_forgets_who_has_no_row_and_keeps_its_tombstones(
 def test_a_flow_that_another_node_has_written_goes_whatever_its_contact_was(mirror, make_mirror):
     other, table = make_mirror(), mirror.table
     other.compare()
-    commit_bindings(table, AOR, 0, [phone(b"sip:a@h1", 1)])
-    assert write(mirror) == ["sip:a@h1"]
+    commit_bindings(table, AOR, 0, [phone(b"sip:a@h1", 1), phone(b"sip:b@h1", 2)])
+    assert write(mirror) == ["sip:a@h1", "sip:b@h1"]
     gone = tombstone_of(phone(b"sip:a@h2", 1), NOW, 8)
     gone.version = version_at(NOW + 2)
     commit_bindings(table, AOR, table.snapshot(AOR)[1], [gone])
-    assert write(other) == []
+    assert write(other) == ["sip:b@h1"]
 
 
 def test_where_removals_cannot_be_noted_phones_leave_all_the_same(
@@ -334,9 +334,11 @@ def test_a_row_in_plain_letters_is_deleted_with_its_phone(mirror, child):
     table, spoken = child.tables.location, phone(b"sip:a@h1")
     spoken.user_agent = "Büro".encode()
     commit_bindings(table, AOR, 0, [spoken])
-    assert write(mirror) == ["sip:a@h1"]
+    assert write(mirror) == write(mirror) == ["sip:a@h1"]
+    assert mirror.counters.get(ids.STORAGE_ROWS_WRITTEN) == 1
     table.commit(AOR, table.snapshot(AOR)[1], None, 0, 0)
-    assert write(mirror) == []
+    mirror.note_all(), mirror.flush()
+    assert contacts(mirror) == []
 
 
 def test_phones_that_came_and_went_while_the_database_was_away_take_no_memory(mirror, editor):

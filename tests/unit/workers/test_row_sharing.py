@@ -343,7 +343,7 @@ def test_what_is_cached_of_other_names_goes_with_their_rows(child, table, kind):
 @pytest.mark.parametrize(
     ("steps", "waits"),
     [  # the second, how many rows are there and what they say, and how many changes are told
-        ([(1, 49, 0, 21), (2, 49, 1, 49), (3, 25, 1, 24)], 0),
+        ([(1, 49, 0, 21), (2, 49, 1, 49), (3, 25, 1, 24), (4, 20, 2, 25)], 0),
         ([(1, 1, 0, 0), (2, 1, 1, 1), (60, 1, 1, 0), (61, 1, 1, 69), (62, 1, 1, 0)], 1),
         ([(1, 30, 0, 0), (61, 30, 0, 40), (62, 0, 0, 0), (121, 0, 0, 0), (122, 0, 0, 30)], 2),
         ([(1, 0, 0, 0), (60, 70, 0, 0), (61, 0, 0, 0), (120, 0, 0, 0), (121, 0, 0, 70)], 2),
