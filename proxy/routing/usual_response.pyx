@@ -396,12 +396,12 @@ cdef bint repeats(
     if p[i + 1] != c"\n" or via >= 0 or seen & REQUIRED_BITS != REQUIRED_BITS:
         return False
     found.body_start = i + 2
-    found.body_end = end
-    if length_at:
-        length = scan_number(p, length_at, length_end, DATAGRAM_BYTES)
-        if not 0 <= length <= end - found.body_start:
-            return False
-        found.body_end = found.body_start + <int>length
+    if not length_at:
+        return False  # the parser may have to give it one
+    length = scan_number(p, length_at, length_end, DATAGRAM_BYTES)
+    if not 0 <= length <= end - found.body_start:
+        return False
+    found.body_end = found.body_start + <int>length
     if made is not None:
         made._seen = seen
         made.header_count = count
@@ -409,8 +409,7 @@ cdef bint repeats(
         made.first_line_end = made.name_start[0]
         made.body_start = found.body_start
         made.body_end = found.body_end
-        if length_at:
-            made.content_length = found.body_end - found.body_start
+        made.content_length = found.body_end - found.body_start
     return True
 
 

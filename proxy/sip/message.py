@@ -287,6 +287,9 @@ def parse(data: bytes) -> Message:
     made.body_end = end
     _read_required(made, p)
     _read_numbers(made, p)
+    if made.content_length < 0 and b"Content-Length:" in data:
+        # In the body, or in another name: on a stream it would pass for its own (with_length).
+        return parse(b"%bContent-Length: %d\r\n%b" % (data[:i], end - i - 2, data[i:]))
     return made
 
 

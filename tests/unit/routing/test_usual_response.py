@@ -73,6 +73,7 @@ CHANGES = [  # of an ordinary answer
     ("Content-Length: ", "l: "),
     ("Content-Length: ", "Content-Length: 0\r\nX: "),
     ("Content-Length: ", "X: "),
+    ("Content-Length: ", "X-Content-Length: "),
     ("SIP/2.0 ", "SIP/2.0  "),
     ("SIP/2.0 ", "sip/2.0 "),
     ("SIP/2.0 ", "SIP/3.0 "),
