@@ -123,8 +123,8 @@ class Head:
         self.begin(p, 0, end)
         i = find_byte(p, 0, end, 10) + 1
         while 0 < i < end and p[i] != ord("\r"):
-            if self.branch == 0:
-                if p[i] | 32 == ord("v"):
+            if p[i] | 32 == ord("v"):
+                if self.branch == 0:
                     self.find_branch(p, i, end)
             elif p[i] | 32 == ord("c"):
                 self.tells_kind(p, i, end)
@@ -204,7 +204,8 @@ def pair_of(message: bytes, with_kind: bool) -> Head:
 def with_length(message: bytes) -> bytes:
     """The message with a Content-Length, which a stream cannot do without (RFC 3261 §20.14).
 
-    Whoever speaks UDP or WebSocket may leave it out.
+    Whoever speaks UDP or WebSocket may leave it out. What only seems to end in one has got its
+    own from the parser.
     """
     p = message
     end = len(message)

@@ -206,6 +206,16 @@ def test_names_may_be_short_and_stand_apart_from_their_colon(lines):
     assert pair(data.replace(b"z9hG4bKa", b"").replace(b"ranch", b""))[0] == b""
 
 
+@pytest.mark.parametrize(
+    "rest", [b"\r\nSIP/2.0 200 OK\r\nContent-Length: 0\r\n\r\n", b"X-Content-Length: 0\r\n\r\n"]
+)
+def test_a_datagram_goes_on_with_a_length_though_it_ends_as_if_it_had_one(rest):
+    """Or the next hop closes a connection that all share, or takes the body for a message."""
+    sent = with_length(parse(HEAD + rest).data)
+    assert framed(sent) == [sent]
+    assert parse(sent).body == (HEAD + rest).partition(b"\r\n\r\n")[2]
+
+
 def test_a_request_and_its_answers_are_paired():
     request = MESSAGE
     answer = (
@@ -223,6 +233,8 @@ def test_a_cancel_is_no_invite_and_an_ack_waits_for_nothing():
     answer = b"SIP/2.0 200 OK" + cancel[cancel.index(b"\r\n") :]
     for name in (b"CSeq: ", b"cseq :", b"CSEQ:\r\n "):
         assert pair(cancel) == pair(answer.replace(b"CSeq: ", name))
+    first = answer.replace(b"CSeq: 1 CANCEL\r\n", b"").replace(b"Via", b"CSeq: 1 CANCEL\r\nVia")
+    assert pair(first) == pair(cancel), "headers may stand in any order"
     for without in (b"", b", SIP/2.0/TCP 192.0.2.8;branch=z9hG4bKb"):  # the next one's is not its
         data = HEAD + b"\r\n" + MESSAGE  # nor that of one in its body
         assert pair(data.replace(b";branch=z9hG4bKa", without, 1))[0] == b""
