@@ -274,11 +274,16 @@ class Authentication:
         return right and answer.state == FOUND
 
     def kept(self, given: Credentials, domain: bytes) -> CachedAnswer:
-        """What is cached of the user whom credentials name."""
-        name, at, named = given.username.rpartition(b"@")
-        if not at or named.lower() not in (domain, given.realm):
-            name = given.username
-        return self.user_lookup.answers.look(self.question(name, given.realm, domain).key)
+        """What is cached of the user whom credentials name: the answer at which `user_of` ends."""
+        question = self.question(given.username, given.realm, domain)
+        tried = 0
+        while True:
+            answer = self.user_lookup.answers.look(question.key)
+            tried += 1
+            other = self.other_question(given, domain, tried)
+            if other is None or (answer.state == FOUND and not question.full_name):
+                return answer
+            question = other
 
     def may_be_new(self, given: Credentials, domain: bytes) -> bool:
         """Whether the database may have a password that we do not know yet, or a user."""
@@ -287,7 +292,11 @@ class Authentication:
 
     def lacks(self, answer: CachedAnswer, given: Credentials) -> bool:
         """Whether a user has another hash than a phone has tried: it is offered that one next."""
-        return answer.state == FOUND and not has_ha1(answer.body, HASH_OF[given.algorithm])
+        tried = HASH_OF[given.algorithm]
+        if answer.state != FOUND or has_ha1(answer.body, tried):
+            return False
+        kinds = [HASH_OF[each] for each in self.offered]
+        return any(kind < tried and has_ha1(answer.body, kind) for kind in kinds)
 
     def tell_wrong(self, request: ServerRequest, given: Credentials, domain: bytes) -> None:
         """Let the operator know who guesses; see docs/authentication.md#who-guesses-passwords."""

@@ -493,6 +493,12 @@ def test_nobody_gets_in_by_what_stands_for_a_missing_hash(tmp_path: Path) -> Non
 def test_who_has_no_password_does_not_get_in_without_one(here: GuardedWorld) -> None:
     here.database.users[b"carol"] = b""
     assert Phone(here, b"carol", b"").register() == 401
+    assert here.log.events[-1][1] == "login refused"
+    here.database.users[b"carol"] = b"christmas"
+    here.wait(4)
+    carol = Phone(here, b"carol", b"christmas")
+    carol.call_id = b"another"
+    assert carol.register() == 200, "her first one holds at once"
 
 
 @pytest.mark.parametrize("seconds", [500, 10_000])  # while an answer is believed, and after

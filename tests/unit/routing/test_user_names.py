@@ -131,6 +131,22 @@ def test_one_realm_for_two_domains(tmp_path):
     }
 
 
+@pytest.mark.parametrize(
+    ("name", "written"),
+    [(b"dave", b"dave"), (b"dave", b"dave@example.com"), (b"d@example.org", b"d@example.org")],
+)
+def test_who_lacks_a_hash_is_no_guesser_wherever_he_was_found(tmp_path, name, written):
+    """At the realm though he registers in another domain, or by a name with a domain in it."""
+    domains = (b"example.com", b"example.org")
+    here = GuardedWorld(tmp_path, realm=b"example.com", domains=domains, calculate_ha1=False)
+    md5 = ha1s_of(name, b"example.com", b"pw")[0]
+    here.database.rows_of[name, b"example.com"] = [None, md5, None, None]
+    phone, to = Phone(here, written, b"guess"), b"sip:dave@example.org"
+    for given, reasons in zip(phone.asked(to=to, sender=to), ([], ["wrong password"]), strict=True):
+        assert phone.send(headers=phone.answering(given), to=to, sender=to)[-1].status == 401
+        assert [fields["reason"] for _, _, fields in here.log.events] == reasons
+
+
 @pytest.mark.parametrize("domains", [(b"example.com",), (b"192.0.2.100", b"example.com")])
 def test_a_user_is_himself_at_our_address(tmp_path, domains):
     here = GuardedWorld(tmp_path, domains=domains, algorithms=(MD5,))
