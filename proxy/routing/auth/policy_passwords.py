@@ -95,4 +95,4 @@ def rows_of(question: SubscriberQuestion, password: str | bytes | None) -> Rows:
     hashes: tuple[Field, Field, Field] = ha1s_of(name, question.realm, text)
     if found := _HA1.fullmatch(text):
         hashes = (found[1], None, None) if len(found[1]) == 32 else (None, found[1], None)
-    return [[question.username, question.domain, None, *hashes, hashes[0]]]
+    return [[question.username, question.domain, None, *hashes, *hashes]]

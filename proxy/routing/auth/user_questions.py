@@ -18,6 +18,7 @@ _DOMAIN = 1
 _PASSWORD = 2
 _HA1 = 3
 _FULL_NAME = 6  # Kamailio's and older OpenSIPS' `ha1b`: the HA1 of user@domain
+# Behind it the other two hashes of that name, which only a policy gives.
 
 
 class UserQuestion:
@@ -73,9 +74,8 @@ class SubscriberQuestion(UserQuestion):
         # Without use_domain there may be several: that of the domain that was named goes first.
         named = (row for row in found if plain_domain(row[_DOMAIN] or b"") == self.domain)
         row = next(named, found[0])
-        columns = (row[_HA1], row[_HA1 + 1], row[_HA1 + 2])
-        if self.full_name:
-            columns = (row[_FULL_NAME] if len(row) > _FULL_NAME else None, None, None)
+        hashes = [*row[_FULL_NAME if self.full_name else _HA1 :], None, None, None]
+        columns = (hashes[0], hashes[1], hashes[2])
         name = self.full_name or self.username
         return subscriber.encode(name, self.realm, row[_PASSWORD], columns, self.calculate_ha1)
 

@@ -6,6 +6,7 @@ import pytest
 
 from proxy.errors import ConfigError
 from proxy.routing.auth.policy_passwords import rows_of
+from proxy.routing.auth.subscriber import pack
 from proxy.routing.auth.user_questions import SubscriberQuestion
 from proxy.sip.digest import ha1s_of
 from workers.settings.policy_script import load_policy
@@ -106,6 +107,13 @@ def test_an_error_spoils_one_question_alone(kit):
         assert status(kit.advance(0.6)) == 503
     log_in(kit, "alice")
     assert status(kit.advance(0.6)) == 200
+
+
+def test_a_name_with_its_domain_has_all_hashes():
+    names = b"alice", b"office", b"example.com"
+    full = b"alice@example.com"
+    question = SubscriberQuestion(*names, use_domain=True, calculate_ha1=False, full_name=full)
+    assert question.encode(rows_of(question, "pw")) == pack(ha1s_of(full, b"office", b"pw"))
 
 
 @pytest.mark.parametrize(
