@@ -102,7 +102,8 @@ class AnswerCache:
 
     def may_ask(self, key: bytes, answer: CachedAnswer, now: int) -> bool:
         """Whether it is for this process to ask; False while somebody else does."""
-        if now < answer.asked + _ASK_AGAIN:
+        is_open = answer.fetched < answer.asked
+        if now < answer.asked + _ASK_AGAIN and (is_open or self.is_fresh(answer, now)):
             return False
         if answer.state != _FOUND and self.negatives_full(now):
             return True

@@ -95,6 +95,15 @@ def test_one_process_asks_at_a_time(cache):
     assert [cache.is_ageing(alice, NOW + 450 + later) for later in (2, 3)] == [False, True]
 
 
+@pytest.mark.parametrize("state", [FOUND, ABSENT])
+def test_an_answer_that_holds_for_a_second_is_asked_for_after_that(cache, state):
+    """Nobody else is at it: whoever waited for that would do so in vain."""
+    brief = AnswerCache(cache.table, ttl=1, negative_ttl=1, stale_seconds=60)
+    brief.keep(b"bob", state, b"", NOW)
+    asks = [brief.may_ask(b"bob", brief.look(b"bob"), NOW + since) for since in (0, 1, 1, 2)]
+    assert asks == [False, True, False, False]
+
+
 def test_what_may_serve_keeps_its_place(cache):
     cache.keep(b"bob", FOUND, b"", NOW)
     cache.keep(b"eve", ABSENT, b"", NOW)
