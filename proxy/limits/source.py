@@ -60,6 +60,6 @@ class Trusted:
 def _range(network: Network) -> tuple[int, int]:
     """First and last source of a network; one smaller than a /64 stands for its whole /64."""
     first, last = int(network[0]), int(network[-1])
-    if isinstance(network, ipaddress.IPv4Network):
+    if isinstance(network, ipaddress.IPv4Network) or first >> 32 == 0xFFFF:  # or mapped into IPv6
         return V4_MARKER | first, V4_MARKER | last
     return first >> 64 or NOWHERE, last >> 64 or NOWHERE

@@ -128,6 +128,8 @@ def entry_of(row: Row) -> tuple[AddressRow, int, int]:
         version, number, bits = _number(ip)
         if slash:  # a network in one column: the other has what OpenSIPS puts there by itself
             prefix = ip_network(texts[1], strict=False).prefixlen
+            if prefix > bits:  # IPv4 in IPv6, with the 96 bits before it
+                prefix = ip_network(f"0.0.0.0/{prefix - 96}").prefixlen
     except ValueError:
         raise ValueError(f"{texts[1]!r} is no address: write 192.0.2.0 and a mask") from None
     mask = _within(texts[2], bits, "mask", 128)

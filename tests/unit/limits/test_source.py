@@ -56,4 +56,7 @@ def test_trusted_networks():
     for other in ("9.255.255.255", "11.0.0.0", "192.0.2.8", "2001:db9::", "2001:db7:ffff::", "::1"):
         assert source_of(other) not in trusted, other
     assert source_of("10.0.0.1") not in Trusted([])
+    mapped = Trusted([ipaddress.ip_network("::ffff:10.0.0.0/104")])
+    found = [source_of(each) in mapped for each in ("10.0.0.0", "10.255.0.1", "11.0.0.0", "::1")]
+    assert found == [True, True, False, False]
     assert source_of("::1") in Trusted([ipaddress.ip_network("::1/128")])

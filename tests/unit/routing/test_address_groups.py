@@ -89,6 +89,7 @@ def test_check_address(groups):
         (b" 10.2.0.0/255.255.255.0 ", None, ("10.2.0.0", 24)),
         (b"2001:db8::/48", b"32", ("2001:db8::", 48)),
         (b"2001:db8::/48", b"128", ("2001:db8::", 48)),
+        (b"::ffff:10.2.0.0/120", b"32", ("::ffff:10.2.0.0", 24)),
     ],
 )
 def test_a_network_in_one_column(ip, mask, shown):
@@ -102,6 +103,7 @@ def test_a_network_in_one_column(ip, mask, shown):
     [
         ([b"1", b"10.2.0.0/24", b"16"], "'10.2.0.0/24' has another mask, 16, in its column"),
         ([b"1", b"10.2.0.0/33", b"32"], "'10.2.0.0/33' is no address"),
+        ([b"1", b"::ffff:10.2.0.0/64", b"32"], "'::ffff:10.2.0.0/64' is no address"),
         ([b"1", b"gw.example.com", b"32"], "'gw.example.com' is no address"),
         ([b"0,", b"10.2.0.0", b"32"], "grp '0,' is no number"),
         ([b"1", b"10.2.0.0", b"33"], "10.2.0.0 has a mask of 33: 0 to 32"),
