@@ -245,6 +245,28 @@ def test_the_session_of_who_is_moved_counts_from_there(
     assert heard == then.split()
 
 
+def test_a_callee_who_is_to_be_moved_is_refreshed_as_well(tmp_path: Path) -> None:
+    flow = Flow(tmp_path)
+    timer = "Allow: UPDATE|Supported: timer|Session-Expires: 120;refresher=uac"
+    flow.run(["world policy=stands_and_transfers dialogs=100", *SET_UP[:3]])
+    flow.run(["request bob INVITE sip:49301234567@198.51.100.7"])
+    flow.run([f'reply carrier 200 headers="{timer}"', "ack bob", "wait 50"])
+    flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@example.com>|Refer-Sub: false"'])
+    flow.run(["wait 0", "reply carol 180", "wait 10"])
+    expect(flow, ("sweep", "carrier <- UPDATE"))
+
+
+def test_a_refresh_that_has_crossed_the_callers_comes_again_soon(tmp_path: Path) -> None:
+    flow = Flow(tmp_path)
+    timer = "Allow: UPDATE|Supported: timer|Session-Expires: 120;refresher=uas"
+    flow.run(["world policy=stands_and_transfers dialogs=100", *SET_UP[:3]])
+    flow.run([f'invite carrier bob headers="{timer}"', *SET_UP[4:]])
+    for seconds in (60, 5):
+        flow.run([f"wait {seconds}"])
+        expect(flow, ("sweep", "carrier <- UPDATE"))
+        flow.run(["reply carrier 491 UPDATE"])
+
+
 def test_a_session_is_refreshed_while_the_new_party_rings(tmp_path: Path) -> None:
     """That of who is to be moved; who transfers may be gone."""
     flow = Flow(tmp_path)

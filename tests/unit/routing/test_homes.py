@@ -13,7 +13,8 @@ from proxy.registrar.commit import commit_record
 from proxy.registrar.lookup import Target, lookup
 from proxy.registrar.push import PushRules, Sleeper
 from proxy.routing.kept_requests import KeptRequests
-from proxy.routing.next_hop.homes import Homes, is_private, still_there
+from proxy.routing.next_hop.homes import Homes, is_private, still_there, ways_to
+from proxy.routing.policy.request import Request
 from proxy.routing.signing.signer import Signer
 from proxy.routing.waking import Waker
 from proxy.shm.flows import Flows, FlowTable
@@ -22,6 +23,7 @@ from proxy.sip.message import Message, parse
 from proxy.sip.patching import response
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
+from tests.unit.routing.bench import CALLER, request
 
 BERLIN, MUNICH = b"192.0.2.1:5060", b"198.51.100.1:5060"
 CALLED = b"sip:bob@example.com"
@@ -120,6 +122,20 @@ def test_a_phone_that_another_home_reaches_is_there(tmp_path):
     worker = World(tmp_path).worker
     worker.homes, worker.flows = homes(BERLIN, {2: MUNICH}), Flows([FlowTable.create(0, 7)])
     assert [phone.origin for phone in still_there(worker, found)] == [2]
+
+
+@pytest.mark.parametrize(("method", "count"), [("INVITE", 1), ("OPTIONS", 0)])
+def test_a_sleeper_without_a_connection_is_there_for_what_wakes_him(tmp_path, method, count):
+    binding = Binding(b"sip:bob@10.0.0.7")
+    binding.received = b"203.0.113.7:1;transport=tcp;flow=5"
+    (phone,) = looked_up(tmp_path, [binding])
+    phone.sleeper = Sleeper._make([b""] * len(Sleeper._fields))
+    (folder := tmp_path / "node").mkdir()
+    worker = World(folder, push=PushRules((b"apns",), 604_800)).worker
+    kept = KeptRequests(worker, LocationTable.create(str(folder / "kept"), 9), 0)
+    worker.waker, worker.flows = Waker(worker, kept), Flows([FlowTable.create(0, 7)])
+    asked = Request(worker, request(method), CALLER, 0)
+    assert len(ways_to(worker, asked, CALLED, [phone])) == count
 
 
 async def refusing(request) -> None:

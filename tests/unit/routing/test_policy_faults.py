@@ -78,6 +78,7 @@ UNAWAITED = {
     "alias_lookup": "if request.alias_lookup():\n        request.save()",
     "relay_to": "if request.relay_to('carriers'):\n        request.save()",
     "follow": "request.follow(None)\n    request.save()",
+    "sleep, before an answer": "request.sleep(1)\n    request.reply(200)",
     "sleep": "request.sleep(1)\n    request.save()",
     "http_get": "if request.http_get('http://x/'):\n        request.save()",
     "http_get, kept": "answer = request.http_get('http://x/')\n    answer is not None",

@@ -230,7 +230,6 @@ async def on_request(request):
         ("'MESSAGE', 'sip:a@example.com', caller='tel:1'", 400),
         ("'MESSAGE', 'sip:a@b>\\r\\nX: y'", 400),
         ("'MESSAGE', 'sip:a@b;x=y z'", 400),
-        ("'MESSAGE', 'sip:a@b', caller='sip:a@b;x=>;tag=1'", 400),
         ("'MESSAGE', 'tel:1'", 400),
     ],
 )

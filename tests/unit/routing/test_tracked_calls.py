@@ -319,6 +319,17 @@ def test_both_sides_may_get_a_request_of_the_same_number(flow: Flow) -> None:
     assert [one.to for one in flow.world.collect()] == [flow.phones[n].at for n in ("bob", "alice")]
 
 
+def test_each_2xx_to_an_invite_of_our_own_is_heard_and_a_refusal_once(flow: Flow) -> None:
+    """Whoever hears a 2xx may have to acknowledge it."""
+    (record,), heard = records(flow.world.dialog_table), []
+    for number, status in ((8, 200), (9, 488)):
+        what = "INVITE", number, print, Content()
+        flow.world.joints.own.send(record, record.callees[0], False, *what, hear=heard.append)
+        flow.describe(flow.world.collect())
+        flow.run([f"reply bob {status}"] * 2)
+    assert [each.status for each in heard] == [200, 200, 488]
+
+
 def test_a_ping_in_the_place_of_a_reinvite_ends_a_call_as_that_would(flow: Flow) -> None:
     """Nobody has described his media, so a re-INVITE would ask for an offer."""
     assert sent_by(flow, "wait 300") == ["alice <- OPTIONS", "bob <- OPTIONS"]
