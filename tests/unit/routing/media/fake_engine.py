@@ -11,7 +11,6 @@ from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.routing.media.anchoring import Anchoring
 from proxy.routing.media.bencode import decoded, encoded
 from proxy.routing.media.engines import MediaEngines
-from proxy.routing.media.wanted import anchor
 from proxy.shm.gateway_table import GatewayTable
 from proxy.sip.description import description_of
 from proxy.sip.message import Message
@@ -163,7 +162,7 @@ def anchoring(*words: Any, **wishes: Any) -> Callable[..., Any]:
         elif request.in_dialog:
             request.relay()
         else:
-            assert anchor(request, *words, **wishes)
+            assert request.anchor_media(*words, **wishes)
             request.relay(request.lookup())
 
     return policy
