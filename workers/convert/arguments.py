@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
+
 from workers.convert.code import Code
-from workers.convert.grammar import Call, Expression, Literal, Variable, text_of
+from workers.convert.grammar import Binary, Call, Expression, Literal, Variable, text_of
 from workers.convert.scope import REPLY, Scope
+from workers.convert.tokens import NUMBER, unquoted
 from workers.convert.tokens import TEXT as QUOTED
-from workers.convert.tokens import unquoted
 from workers.convert.variables import text_with_variables
 
 
@@ -19,10 +21,24 @@ def argument(scope: Scope, value: Expression) -> Code:
 
 def plain(scope: Scope, value: Expression) -> str:
     """A literal argument as text."""
+    if isinstance(value, Binary) and (text := _joined(scope, value)) is not None:
+        return text
     if not isinstance(value, Literal):
         return value.text if isinstance(value, Variable) else text_of(value)
     text = scope.defined.get(value.text, value.text) if value.kind != QUOTED else value.text
     return unquoted(text.strip())
+
+
+def _joined(scope: Scope, value: Expression) -> str | None:
+    """`"a" + $rU + "b"` as `a$(rU)b`; None for anything but texts and variables in a row."""
+    if isinstance(value, Variable):
+        return re.sub(r"^\$([\w.]+)$", r"$(\1)", value.text)
+    if isinstance(value, Literal):
+        return None if value.kind == NUMBER else plain(scope, value)
+    if not isinstance(value, Binary) or value.sign != "+":
+        return None
+    left, right = _joined(scope, value.left), _joined(scope, value.right)
+    return None if left is None or right is None else left + right
 
 
 def first(scope: Scope, call: Call, at: int = 0) -> str:

@@ -192,6 +192,9 @@ def _is_null(code: Code) -> bool:
 
 def _host_or_user(scope: Scope, named: Named, code: Code) -> None:
     part = OF_URI[named.base][1:]
+    if part == "host" and (found := re.fullmatch(r"([^:]+):([0-9]+)", constant(code) or "")):
+        change_uri(scope, {"host": quoted(found[1]), "port": str(int(found[2]))})
+        return
     text = as_int(code).text if part == "port" else as_text_argument(as_bytes(code))
     change_uri(scope, {part: text}, ", port=request.uri.port" if part == "host" else "")
 

@@ -45,7 +45,7 @@ from workers.convert.code import (
     quoted,
     raw,
 )
-from workers.convert.grammar import Call, Literal, Variable, text_of
+from workers.convert.grammar import Binary, Call, Literal, Variable, text_of
 from workers.convert.identity import (
     alias,
     authorize,
@@ -733,7 +733,8 @@ def _is_network(text: str) -> bool:
 def is_set(scope: Scope, call: Call) -> Code:
     """`is_avp_set("$avp(x)")`."""
     text = re.sub(r"/\w+$", "", first(scope, call))
-    return read(scope, text if text.startswith("$") else f"$avp({text})")
+    variable = Variable(text if text.startswith("$") else f"$avp({text})")
+    return scope.test(Binary("!=", variable, Variable("$null")))
 
 
 def edit_variable(scope: Scope, call: Call) -> Code:

@@ -379,16 +379,11 @@ class Translator(Scope):
         other = self._way(code, False, statement.other)
         its = self.function.assigned if self.path else mine
         self.function.assigned = (its or set()) & (mine if mine is not None else its or set())
-        if after:  # what both ways know
-            known = self.results if self.path else results
-            self.results = {name: each for name, each in results.items() if known.get(name) == each}
+        self._join_results(after, results)
         acted = after.acted, self.path.acted
         self.path = after.joined(self.path) if after or self.path else Path({})
         self.rc = failed_rc
-        if code == FALSE and not then:
-            self._folded(statement.then, "never happens here, or the core does it")
-        if code == TRUE and not other:
-            self._folded(statement.other, "the core does it")
+        self._never_taken(statement, code, then, other)
         doing = {line for line in lines_in([*then, *other]) if not is_log(line)}
         may_act = does_unknown(code.text) or any(ON_ITS_OWN in each.text for *_, each in asked)
         acts = may_act or not is_quiet(Code(re.sub(r"missing\(", "(", code.text)))
@@ -408,6 +403,19 @@ class Translator(Scope):
             self.effect(code)
         else:  # nothing hangs on it
             self._forget(asked, read)
+
+    def _join_results(self, after: Path, results: dict[str, Code]) -> None:
+        """Where another way meets the one at hand, what both know is known."""
+        if after:
+            known = self.results if self.path else results
+            self.results = {name: each for name, each in results.items() if known.get(name) == each}
+
+    def _never_taken(self, statement: If, code: Code, then: Nodes, other: Nodes) -> None:
+        """Say so of the way that a known condition leaves out."""
+        if code == FALSE and not then:
+            self._folded(statement.then, "never happens here, or the core does it")
+        if code == TRUE and not other:
+            self._folded(statement.other, "the core does it")
 
     def _read_so_far(self) -> set[str]:
         """The variables that this function has read."""

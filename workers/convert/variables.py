@@ -511,7 +511,7 @@ def transformed(code: Code, change: str) -> Code | None:
         first, size = int(given[0] or 0), int(given[1] or 0)
         end = "" if not size else str(first + size) if first >= 0 or first + size < 0 else ""
         return Code(f"{text}[{first or ''}:{end}]", BYTES)
-    if name == "s.select" and len(given) >= 2:
+    if name == "s.select" and ",".join(given[1:]):
         fields = f"{text}.split({quoted(','.join(given[1:]).encode())})"
         at = int(given[0])
         if at in (0, -1):
