@@ -60,21 +60,23 @@ class Counted:
 
 
 class Workers:
-    """One that only listens: what has come to it, and what it was told has not been sent."""
+    """They only listen: what has come to the last, and what it was told has not been sent."""
 
-    def __init__(self) -> None:
-        self.inbox = Inbox.create()
+    def __init__(self, count: int = 1) -> None:
+        self.inboxes = [Inbox.create() for _ in range(count)]
+        self.inbox = self.inboxes[-1]
         self.heard: list[tuple[Address, bytes]] = []
         self.ways: list[tuple[int, int]] = []  # by which listener each came, and when
         self.returned: list[bytes] = []
         self.eventfd = os.eventfd(0, os.EFD_NONBLOCK)
         tables = SimpleNamespace(
             places=None,
-            inboxes=[self.inbox],
-            shards=Shards.create(None, 1),
+            inboxes=self.inboxes,
+            shards=Shards.create(None, count),
             slots=ProcessTable.create(None, 1, measures.COLUMNS),
         )
-        child = SimpleNamespace(tables=tables, slot=0, inbox_eventfds=[self.eventfd])
+        eventfds = [-1] * (count - 1) + [self.eventfd]
+        child = SimpleNamespace(tables=tables, slot=0, inbox_eventfds=eventfds)
         self.delivery = Delivery(child)
 
     def listen(self) -> None:
@@ -104,10 +106,11 @@ class Harness:
         transport: int = TCP,
         tls: TlsSettings | None = None,
         host: str = "127.0.0.1",
+        workers: int = 1,
         **settings: Any,
     ) -> None:
         self.settings = values = StreamSettings(**settings)
-        self.workers = Workers()
+        self.workers = Workers(workers)
         self.counters = Counted()
         self.flows = FlowTable.create(0, 7)
         self.flows.begin()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import resource
+import select
 import socket
 import struct
 import threading
@@ -17,8 +18,9 @@ import pytest
 from proxy.constants import STREAM_LISTENERS, TCP
 from proxy.limits import counters
 from proxy.sip.address import address_by, address_from, address_of
+from proxy.sip.scanner import call_id_hash
 from tests.unit.streams.loop_harness import again, harness
-from workers.streams.connection import CLOSED
+from workers.streams.connection import CLOSED, Connection, Owner
 
 REQUEST = (
     b"OPTIONS sip:example.com SIP/2.0\r\nVia: SIP/2.0/TCP 192.0.2.9;branch=z9hG4bK%d\r\n"
@@ -28,6 +30,7 @@ ANSWER = (
     b"SIP/2.0 200 OK\r\nVia: SIP/2.0/TCP 192.0.2.9;branch=z9hG4bK%d;received=127.0.0.1\r\n"
     b"Call-ID: %d\r\nCSeq: 1 OPTIONS\r\nContent-Length: 0\r\n\r\n"
 )
+BRANCHLESS = REQUEST.replace(b";branch=z9hG4bK%d", b"") % 9
 
 
 def test_a_request_and_its_answer() -> None:
@@ -70,19 +73,33 @@ def test_what_nobody_answers_is_repeated_to_the_workers() -> None:
         assert len(server.workers.messages) == 5, "nobody waits for it any more"
 
 
+def test_a_cancel_is_repeated_though_its_invite_is_answered() -> None:
+    """What has no branch is not: nobody could tell its answer."""
+    invite, trying = (each.replace(b"OPTIONS", b"INVITE") % (1, 1) for each in (REQUEST, RINGING))
+    with harness() as server, server.call() as phone:
+        phone.sendall(invite + CANCEL % (1, 1) + BRANCHLESS)
+        server.turns(2)
+        server.send(again(server.workers.messages[0][0]), trying)
+        server.turns(1)
+        server.loop.timers.fire_due(server.loop.now + 0.6)
+        assert {data for _, data in server.workers.messages[3:]} == {CANCEL % (1, 1)}
+
+
 def test_a_closed_connection_is_dead_at_once_and_gives_back_what_was_sent() -> None:
     with harness() as server:
         phone = server.call()
         phone.sendall(REQUEST % (1, 1))
         server.turns()
         source = again(server.workers.messages[0][0])
-        server.send(source, REQUEST % (3, 3))
+        for data in (REQUEST % (3, 3), REQUEST.replace(b"OPTIONS", b"ACK") % (7, 7), BRANCHLESS):
+            server.send(source, data)  # for the last two nobody waits
         server.turns()
         phone.close()
         server.turns()
         assert not server.flows.is_open(source.flow)
         assert server.workers.unsent == [REQUEST % (3, 3)]
         server.send(source, REQUEST % (4, 4))
+        server.send(source, b"SIP/2.0 200 OK\r\n\r\n")
         server.turns()
         assert server.workers.unsent[1:] == [REQUEST % (4, 4)]
         other = server.call()  # which gets the slot of the first
@@ -245,7 +262,7 @@ def test_what_cannot_be_cut_is_answered_and_closed(data: bytes, answer: bytes) -
         server.turns()
         said = phone.recv(4096)
         assert said.startswith(answer)
-        assert bool(said) == bool(answer)
+        assert bool(said) == bool(answer) == (b";received=127.0.0.1" in said)
         assert server.workers.messages == []
         assert not server.loop.connections
 
@@ -309,6 +326,7 @@ def test_a_balancer_says_whose_connection_it_is() -> None:
         assert source.hostport == b"203.0.113.9:40001"
         assert data == REQUEST % (1, 1)
         assert list(server.loop.admission.by_source.values()) == [1]
+        assert server.loop.admission.handshakes == 0
     with harness(proxies=("127.0.0.0/8",)) as server, server.call() as liar:
         liar.sendall(REQUEST % (1, 1))
         server.turns()
@@ -565,9 +583,11 @@ def test_a_closed_connection_holds_nothing():
         server.turns()
         (connection,) = server.loop.connections.values()
         assert connection.unfinished() > 9_000
+        connection.unsent = connection.output = b"never to be written"
+        server.loop.close(connection, "it does not read")
+        assert (connection.unfinished(), connection.unsent, connection.output) == (0, b"", b"")
+        assert phone.recv(99) == b"", "nothing overtakes what waits"
         phone.close()
-        server.turns()
-        assert connection.unfinished() == 0
 
 
 def test_who_does_not_say_whose_connection_it_is_loses_it() -> None:
@@ -579,12 +599,60 @@ def test_who_does_not_say_whose_connection_it_is_loses_it() -> None:
         assert left == [1, 0]
 
 
-def test_a_worker_that_sleeps_is_woken_for_a_message() -> None:
-    with harness() as server, server.call() as phone:
-        assert server.workers.inbox.announce_sleep()
-        phone.sendall(REQUEST % (1, 1))
-        server.turns()
-        assert os.eventfd_read(server.workers.eventfd) == 1
+def test_all_of_a_call_goes_to_its_worker_which_is_woken() -> None:
+    """Also what is repeated or given back, and by the last of very many connections."""
+    with harness(workers=2) as server:
+        owner, numbers = server.workers.delivery.shards.owner, range(99)
+        call = next(n for n in numbers if owner(call_id_hash(REQUEST % (n, n))) == 1)
+        server.loop.slots.extend([None] * 70_000)
+        with server.call() as phone:
+            assert server.workers.inbox.announce_sleep()
+            phone.sendall(REQUEST % (1, call))
+            server.turns(2)
+            assert os.eventfd_read(server.workers.eventfd) == 1
+            server.loop.timers.fire_due(server.loop.now + 0.6)
+            (source, first), (_, second), *_ = server.workers.messages
+            assert first == second == REQUEST % (1, call)
+            server.send(again(source), REQUEST % (2, call))
+            server.turns(1)
+            assert phone.recv(4096) == REQUEST % (2, call)
+            server.mailbox.put(source.flow.to_bytes(8, "little"))
+            server.turns(1)
+            assert (phone.recv(9), server.flows.is_open(source.flow)) == (b"", False)
+            assert server.workers.unsent == [REQUEST % (2, call)]
+
+
+def test_a_turn_tells_of_descriptors_that_are_not_its_own() -> None:
+    with harness() as server:
+        events = [select.EPOLLIN << 32 | fd for fd in (server.loop.wake_fd, 70_000)]
+        assert server.loop.tick(events) == [70_000]
+
+
+def test_who_is_silent_makes_room_for_who_waits_and_the_oldest_goes_first(monkeypatch) -> None:
+    """Two at a time are greeted, and two more may be silent."""
+    clock, few = [time.monotonic()], {"handshakes": 2, "connections": 20}
+    monkeypatch.setattr(time, "monotonic", lambda: clock[0])
+    with harness(proxies=("127.0.0.0/8",), **few) as server, ExitStack() as stack:
+        there = ("127.0.0.1", server.port)
+        callers = [stack.enter_context(socket.create_connection(there)) for _ in range(6)]
+        ports, found = [each.getsockname()[1] for each in callers], []
+        for turn in range(4):
+            server.turns(3)
+            assert server.events == [], "who waits does not wake it"
+            found.append([ports.index(c.source.port) for c in server.loop.connections.values()])
+            if turn == 1:
+                callers[0].sendall(b"PROXY UNKNOWN\r\n")
+                server.turns(2)
+            clock[0] += 0.06
+        assert found == [[0, 1], [0, 1, 2, 3], [0, 2, 3, 4, 5], [0, 4, 5]]
+
+
+def test_a_connection_is_kept_until_the_last_of_so_many_calls_has_rung() -> None:
+    connection = Connection(Owner(), -1, 0, address_of(b"127.0.0.1", 1), False, 0.0)
+    for branch, until in ((b"a", 5.0), (b"a", 9.0), *((b"%d" % n, 7.0) for n in range(1_023))):
+        connection.note_ringing(branch, until)
+    connection.note_ringing(b"one too many", 99.0)
+    assert [connection.rings(now) for now in (8.0, 9.0)] == [True, False]
 
 
 def test_what_is_to_leave_by_a_listener_that_is_gone_is_given_back() -> None:

@@ -155,6 +155,8 @@ def test_no_tls_is_counted_and_closed(settings: TlsSettings) -> None:
             server.turns()
             assert len(server.loop.connections) == server.loop.admission.handshakes == left
         assert server.counters.values[counters.STREAMS_GREETINGS_FAILED] == 1
+        refused = call(server, client("aNULL:@SECLEVEL=0", ssl.TLSVersion.TLSv1_2))
+        assert refused.reason == "SSLV3_ALERT_HANDSHAKE_FAILURE", "who speaks TLS hears why"
 
 
 def greeted(context: ssl.SSLContext | None) -> tuple[TlsLayer, TlsLayer]:
@@ -192,6 +194,13 @@ def test_records_in_any_pieces(settings: TlsSettings) -> None:
         said = b"".join(map(phone.encrypted, pieces))
         heard = [server.decrypted(said[at : at + size]) for at in range(0, len(said), size)]
         assert b"".join(heard) == b"".join(pieces)
+    assert (
+        server.decrypted(phone.encrypted(b"two ") + phone.encrypted(b"records")) == b"two records"
+    )
+    said = phone.encrypted(b"first") + phone.encrypted(bytes(70_000))
+    end = 14 + int.from_bytes(said[12:14], "big")  # so what lies between looks like a record
+    heard = [server.decrypted(each) for each in (said[:9], said[9:end], said[end:])]
+    assert b"".join(heard) == b"first" + bytes(70_000)
 
 
 def test_nothing_of_one_connection_reaches_another(settings: TlsSettings) -> None:
@@ -231,6 +240,8 @@ def test_a_browser_that_does_not_wait_for_its_upgrade(settings: TlsSettings) -> 
         browser.sendall(greeting + frame)
         server.turns(10)
         assert [data for _, data in server.workers.messages] == [request]
+        server.loop.close(*server.loop.connections.values(), "closed by an operator")
+        assert [browser.recv(4096)[:4] for _ in range(2)] == [b"HTTP", b"\x88\x02\x03\xe9"]
 
 
 def test_tickets_where_they_save_work(settings: TlsSettings, folder: Path) -> None:
@@ -276,6 +287,7 @@ def test_we_call_by_tls_and_look_at_the_name(folder: Path) -> None:
         ((caller, data),) = trunk.workers.messages
         assert (caller.name, data) == (b"trunk.test", REQUEST % (1, 1)), "we prove who we are"
         assert server.workers.unsent == [REQUEST % (2, 2)]
+        assert [each["reason"] for _, each in server.log.warnings] == ["CERTIFICATE_VERIFY_FAILED"]
         # Its Contact names an address, which no certificate bears.
         server.send(address_by(address, TLS, 0, address.host), REQUEST % (3, 3))
         server.send(address_by(address, TLS, 0, b"trunk.test"), REQUEST % (4, 4))
@@ -313,12 +325,12 @@ def test_mistakes_are_sentences(tmp_path: Path) -> None:
 def test_a_trunk_is_known_by_the_names_in_its_certificate(
     settings: TlsSettings, folder: Path
 ) -> None:
-    path, key = certificate(folder, "trunk.test", stem="client")
+    path, key = certificate(folder, "trunk.test", stem="client", more=",URI:sip:b.test")
     trunk = client()
     trunk.load_cert_chain(path, key)
     trusting = settings.model_copy(update={"client_ca": path})
     with harness(transport=TLS, tls=trusting) as server:
-        for context, name in ((trunk, b"trunk.test"), (client(), b"")):
+        for context, name in ((trunk, b"trunk.test,sip:b.test"), (client(), b"")):
             with call(server, context) as phone:
                 phone.sendall(REQUEST % (1, 1))
                 server.turns()
@@ -382,7 +394,21 @@ def test_a_via_with_a_name_that_tls_cannot_ask_for_gets_no_answer(
         answer = answer.replace(b"Call-ID", b"f: <sip:a@b>;tag=1\r\nt: <sip:a@b>\r\nCall-ID")
         server.send(address_by(address_of(b"127.0.0.1", port), TLS, 7), answer)  # which is gone
         server.turns(2)
-        assert (server.loop.connections, server.workers.unsent) == ({}, [])
+        assert (server.loop.connections, server.loop.to, server.workers.unsent) == ({}, {}, [])
+        assert server.log.warnings == [], "phones come and go"
+
+
+def test_who_hangs_up_on_our_greeting_gives_requests_back_at_once() -> None:
+    """He needs no name where we do not look at it."""
+    settings = TlsSettings(verify_servers=False)
+    with harness(transport=TLS, tls=settings) as server, socket.create_server(HERE) as there:
+        to = address_by(address_of(b"127.0.0.1", there.getsockname()[1]), TLS)
+        server.send(to, REQUEST % (1, 1))
+        server.turns(2)
+        with there.accept()[0] as accepted:
+            assert accepted.recv(65_536).startswith(b"\x16\x03")
+        server.turns(2)
+        assert (server.loop.connections, server.workers.unsent) == ({}, [REQUEST % (1, 1)])
 
 
 def all_but_greeted(server: Harness, below: socket.socket) -> TlsLayer:
@@ -397,11 +423,16 @@ def all_but_greeted(server: Harness, below: socket.socket) -> TlsLayer:
 
 
 def test_a_last_word_right_behind_the_handshake_is_answered(settings: TlsSettings) -> None:
-    with harness(transport=TLS, tls=settings) as server, server.call() as below:
+    """Also behind a balancer, which speaks first."""
+    proxies = ("127.0.0.0/8",)
+    with harness(transport=TLS, tls=settings, proxies=proxies) as server, server.call() as below:
+        below.sendall(b"PROXY TCP4 127.0.0.9 127.0.0.1 40001 5061\r\n")
         phone = all_but_greeted(server, below)
         below.sendall(phone.encrypted(ANSWER % (1, 1)) + phone.last_word())
         server.turns(2)
-        assert (server.workers.messages[0][1], server.loop.connections) == (ANSWER % (1, 1), {})
+        ((source, data),) = server.workers.messages
+        assert (source.hostport, source.transport) == (b"127.0.0.9:40001", TLS)
+        assert (data, server.loop.connections) == (ANSWER % (1, 1), {})
 
 
 def test_half_a_record_gives_a_message_no_more_time(settings: TlsSettings) -> None:

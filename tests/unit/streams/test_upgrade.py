@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import socket
+import struct
+
 import pytest
 from wsproto import ConnectionType, WSConnection
 from wsproto.events import AcceptConnection, Ping, RejectConnection, Request, TextMessage
@@ -10,6 +13,7 @@ from proxy.constants import WS
 from proxy.limits.counters import STREAMS_UNREADABLE
 from tests.unit.streams.loop_harness import Harness, again, harness
 from tests.unit.streams.test_event_loop import ANSWER, REQUEST
+from workers.streams.upgrade import WebSocketUpgrade
 
 
 class Browser:
@@ -66,6 +70,7 @@ def test_we_ask_whether_it_is_there() -> None:
     [
         (b"\x89\x82\0\0\0\0hi", b"\x8a\x02hi"),  # a ping
         (b"\x88\x85\0\0\0\0\x0f\xa1bye", b"\x88\x02\x0f\xa1"),  # its last word, and why
+        (b"\x82\x83\0\0\0\0\r\n\0", b"\x81\x02\r\n"),  # a keep-alive of bytes
         (b"\x81\x05hello", b"\x88\x02\x03\xea"),  # a mistake: 1002
     ],
 )
@@ -75,9 +80,23 @@ def test_what_a_browser_says_besides_is_answered(said: bytes, heard: bytes) -> N
         browser.socket.sendall(said)
         server.turns()
         assert browser.socket.recv(99) == heard
-        assert bool(server.loop.connections) == (said[0] == 0x89)
+        assert bool(server.loop.connections) == (heard[0] != 0x88)
         assert server.counters.values.get(STREAMS_UNREADABLE, 0) == (said[0] == 0x81)
         browser.socket.close()
+
+
+def test_who_does_not_end_a_frame_hears_that_we_go_away() -> None:
+    """Unless he has gone himself."""
+    with harness(transport=WS) as server:
+        slow, gone = Browser(server).socket, Browser(server).socket
+        for each in (slow, gone):
+            each.sendall(b"\x81\x85\0\0\0\0he")
+        server.turns(2)
+        gone.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        gone.close()
+        server.loop.timers.fire_due(server.loop.now + 4.5)
+        assert (slow.recv(99), server.loop.connections) == (b"\x88\x02\x03\xe9", {})
+        slow.close()
 
 
 @pytest.mark.parametrize(
@@ -104,9 +123,26 @@ def test_protocols_on_several_lines_and_the_version_we_speak() -> None:
         old.sendall(HANDSHAKE.replace(b"Version: 13", b"Version: 8") + b"\r\n")
         server.turns()
         assert one.recv(4096).startswith(b"HTTP/1.1 101 ")
-        refused = old.recv(4096)
-        assert refused.startswith(b"HTTP/1.1 426 ")
-        assert b"Sec-WebSocket-Version: 13\r\n" in refused
+        assert old.recv(4096) == (
+            b"HTTP/1.1 426 Upgrade Required\r\nContent-Length: 0\r\nConnection: close\r\n"
+            b"Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\r\n"
+        )
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "status"),
+    [
+        (b"Upgrade: websocket", b"Upgrade: WebSocket", b"101"),
+        (b"https://phone", b"HTTPS://PHONE", b"101"),
+        (b"Origin", b"Referer", b"403"),
+        (b"-Key", b"-Lock", b"426"),
+    ],
+)
+def test_a_request_in_pieces_needs_an_origin_and_a_key(old: bytes, new: bytes, status: bytes):
+    upgrade = WebSocketUpgrade(("https://Phone.test",))
+    request = (HANDSHAKE + b"Origin: https://phone.test\r\n\r\n").replace(old, new)
+    assert (upgrade.feed(request[:30]), upgrade.feed(request[30:])) == (None, status == b"101")
+    assert upgrade.answer[9:12] == status
 
 
 @pytest.mark.parametrize(
@@ -120,7 +156,8 @@ def test_protocols_on_several_lines_and_the_version_we_speak() -> None:
         ),
         (b"X-Forwarded-For: [2001:db8::7]:443\r\n", b"2001:db8::7"),
         (b"X-Forwarded-For: 2001:db8::7\r\n", b"2001:db8::7"),
-        (b"X-Forwarded-For: unknown\r\n", b"127.0.0.1"),
+        (b"X-Forwarded-For: 198.51.100.7, ,\r\n", b"198.51.100.7"),
+        (b"X-Forwarded-For: 192.0.2.66, unknown\r\n", b"127.0.0.1"),
         (b"", b"127.0.0.1"),
     ],
 )
@@ -132,7 +169,8 @@ def test_a_web_server_says_who_the_browser_is(lines: bytes, source: bytes) -> No
             browser.sendall(HANDSHAKE + lines + b"\r\n" + frame)
             server.turns()
             ((named, data),) = server.workers.messages
-            assert (named.host, data) == (believed, request)
+            assert (named.host, named.transport, data) == (believed, WS, request)
+            assert named.port == browser.getsockname()[1]
 
 
 def test_a_browser_has_its_share_behind_a_web_server_too() -> None:

@@ -14,9 +14,13 @@ import pytest
 
 from proxy.constants import TLS
 from proxy.limits.counters import CERTIFICATE_DAYS_LEFT
+from proxy.limits.source import source_of
 from proxy.shm.flows import OPEN, FlowTable
+from proxy.shm.sources import Sources
+from tests.unit.streams.loop_harness import harness
 from tests.unit.streams.pki import certificate
 from tests.unit.workers.conftest import without_rights
+from tests.unit.workers.test_tickets import meet, phone_context
 from workers.child import Child
 from workers.settings.certificates import Certificates
 from workers.settings.streams import TlsSettings
@@ -65,6 +69,9 @@ def test_a_renewed_certificate_is_shown_once_its_files_are_whole(
         write(), process.renew()
         return process.loop.greeter is not before
 
+    phone, contexts = phone_context(), [process.greeter(child).certificates for _ in range(2)]
+    session = meet(contexts[0].servers[0], phone).session
+    assert meet(contexts[1].servers[-1], phone, session).session_reused, "tickets hold for all"
     assert not renewed(lambda: None)
     assert renewed(lambda: os.utime(key, (1, 1))), "which may be written last"
     for write in (lambda: path.write_text("half of it"), lambda: None):
@@ -101,7 +108,8 @@ def test_a_process_looks_at_bans_each_second_and_at_certificates_each_minute(chi
         loop.now += 0.5
         return [child.stop_fd] * (loop.now > 1_130)
 
-    poller, done = SimpleNamespace(register=lambda *_: None), []
+    poller, done = SimpleNamespace(register=lambda fd, _: done.append(f"watches {fd}")), []
+    child.stop_fd, child.parent_fd = -2, -3
     loop = SimpleNamespace(now=1_000.0, wake_fd=-1, poller=poller, tick=tick, rest=lambda _: [])
     process: Any = StreamsProcess.__new__(StreamsProcess)
     process.child, process.loop, process.flows = child, loop, FlowTable.create(0, 7)
@@ -110,4 +118,27 @@ def test_a_process_looks_at_bans_each_second_and_at_certificates_each_minute(chi
     process.renew = lambda: done.append(loop.now)
     monkeypatch.setattr(Child, "beat", lambda _: done.append(process.flows.state))
     assert process.serve() == 0
-    assert Counter(done) == {OPEN: 261, "bans": 130, 1_060: 1, 1_120: 1}
+    watched = {f"watches {fd}": 1 for fd in (-1, -2, -3)}
+    assert Counter(done) == watched | {OPEN: 261, "bans": 130, 1_060: 1, 1_120: 1}
+
+
+def test_each_certificate_is_watched_also_one_that_has_its_key_within(config, tmp_path):
+    first, second = tmp_path / "first.pem", tmp_path / "second.pem"
+    first.touch(), second.touch()
+    tls = TlsSettings.model_validate({"certificate": first, "more": [{"certificate": second}]})
+    config = config.model_copy(update={"tls": tls})
+    before = files_changed(config)
+    os.utime(second, (1, 1))
+    assert files_changed(config) != before
+
+
+def test_who_is_banned_while_the_ban_of_another_ends_is_hung_up_on(child):
+    process: Any = StreamsProcess.__new__(StreamsProcess)
+    with harness() as server, server.call():
+        process.child, process.loop = child, server.loop
+        for host in ("127.0.0.2", "127.0.0.1"):
+            child.tables.sources = Sources.create(None, 64, unit=1_000, density=5, seed=7)
+            now_ms = int(1_000 * server.loop.now)
+            child.tables.sources.keep_out(source_of(host), now_ms + 9_000, now_ms)
+            process.keep_out()
+            assert bool(server.loop.connections) == (host == "127.0.0.2")
