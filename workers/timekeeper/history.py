@@ -23,7 +23,7 @@ from workers.internal_messages import InternalMessage
 from workers.tables.folder import HISTORY
 from workers.timekeeper.day import DayKeeper
 from workers.timekeeper.event_files import open_events
-from workers.timekeeper.webhook import WebhookWriter
+from workers.timekeeper.webhook import PATIENCE, WebhookWriter
 
 AGAIN_S: Final = 5.0  # before a file that cannot be had is tried again
 FORGOTTEN_AT_ONCE: Final = 1_000
@@ -51,6 +51,7 @@ class HistoryKeeper:
         self.day = DayKeeper(child)
         self._history: History | None = None
         self._open_at = self._ticked_at = 0.0
+        self._failures = 0
         self._kept: dict[tuple[bytes, int], None] = {}  # ended calls, the oldest first
         # Who invents a new name for each request must not displace what others want to know.
         self._left_for_refusals = self._bytes / REFUSALS_SHARE
@@ -67,6 +68,7 @@ class HistoryKeeper:
                 complain = self._child.log.error
                 self._history = open_events(History, self._path, self._bytes, complain)
             except ShmError as error:  # that of a version before may still be writing
+                self._failures += 1
                 self._child.log.warning("no history is written", reason=error)
         self._take_in()
         if self._history is not None:
@@ -81,7 +83,8 @@ class HistoryKeeper:
         events = self._child.tables.events
         if events is None:
             return
-        is_ready = (self._history is not None or self._hours == 0) and self.webhook.is_ready
+        is_settled = self._history is not None or self._hours == 0 or self._failures > PATIENCE
+        is_ready = is_settled and self.webhook.is_ready
         if not is_ready and events.used_bytes < events.size // 2:
             return
         for number in range(TAKEN_AT_ONCE):

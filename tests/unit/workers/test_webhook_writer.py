@@ -92,6 +92,16 @@ def test_what_happened_waits_for_its_file_but_not_for_ever(child, keeper, failur
     assert [each["type"] for each in told(keeper)] == types
 
 
+def test_a_history_that_cannot_be_had_keeps_the_web_server_waiting_for_a_minute(child, keeper):
+    keeper.webhook.outbox.close()
+    later, found = HistoryKeeper(child), []
+    child.log.keep(Event(EventKind.REFUSED, NOW_MS, ALICE, code=403))
+    for second in range(62):
+        later.tick(float(second), NOW_MS)
+        found.append(len(told(later)))
+    assert found == [0] * 60 + [1] * 2
+
+
 def test_nodes_that_see_a_phone_run_out_tell_it_once(child, keeper):
     for number in (7, 9):
         node = child.config.node.model_copy(update={"id": number})
