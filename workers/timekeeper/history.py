@@ -78,21 +78,25 @@ class HistoryKeeper:
             self._ticked_at = now
             self._history.forget(wall_ms - self._hours * HOUR_MS, FORGOTTEN_AT_ONCE)
 
+    @property
+    def _is_ready(self) -> bool:
+        """Whether nothing has to wait for one of the two files."""
+        is_settled = self._history is not None or self._hours == 0 or self._failures > PATIENCE
+        return is_settled and self.webhook.is_ready
+
     def _take_in(self) -> None:
         """What other processes want remembered: it waits for both files, if there is room."""
         events = self._child.tables.events
         if events is None:
             return
-        is_settled = self._history is not None or self._hours == 0 or self._failures > PATIENCE
-        is_ready = is_settled and self.webhook.is_ready
-        if not is_ready and events.used_bytes < events.size // 2:
+        if not self._is_ready and events.used_bytes < events.size // 2:
             return
         for number in range(TAKEN_AT_ONCE):
             body = events.peek()
             if body is None:
                 break
             try:
-                self.keep(Event.decode(body))
+                self._keep(Event.decode(body))
             except ShmError:  # of another version, perhaps
                 continue
             finally:
@@ -107,6 +111,13 @@ class HistoryKeeper:
             self._history = None
 
     def keep(self, event: Event) -> None:
+        """Remember what this process has seen; it waits for the files as that of others does."""
+        if self._is_ready:
+            self._keep(event)
+        else:
+            self._child.log.keep(event)
+
+    def _keep(self, event: Event) -> None:
         """Remember something; the web server and the other nodes hear what happened here."""
         if event.node == 0 and self._is_news(event):
             self.webhook.tell(event)

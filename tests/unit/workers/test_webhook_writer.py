@@ -102,6 +102,15 @@ def test_a_history_that_cannot_be_had_keeps_the_web_server_waiting_for_a_minute(
     assert found == [0] * 60 + [1] * 2
 
 
+def test_what_the_timekeeper_sees_before_its_files_are_open_waits_for_them(child, keeper):
+    """In its first second, or while a version before writes there."""
+    keeper.close(), keeper.webhook.outbox.close()
+    keeper = HistoryKeeper(child)
+    keeper.keep(Event(EventKind.GATEWAY_DOWN, NOW_MS, b"north"))
+    keeper.tick(1.0, NOW_MS)
+    assert [each["type"] for each in told(keeper)] == ["gateway_down"]
+
+
 def test_nodes_that_see_a_phone_run_out_tell_it_once(child, keeper):
     for number in (7, 9):
         node = child.config.node.model_copy(update={"id": number})
