@@ -233,6 +233,8 @@ class RevisionFollower:
         """Make ready for a new offer; take over the one that has come to hold."""
         board = self._board
         if board.offered != self._seen:
+            if self._commit is not None and board.holds == self._seen:  # since it looked last
+                self._take(child, self._commit)
             self._seen, self._is_open = board.offered, True
             self._candidate = self._commit = None
         if not self._is_open:

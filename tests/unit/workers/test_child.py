@@ -234,6 +234,17 @@ def test_it_goes_by_an_offer_once_that_holds_and_may_take_its_time(child: Child,
         assert (asked, asked[0].tables, taken) == ([asked[0]] * 2, child.tables, [b"new"])
 
 
+def test_what_has_come_to_hold_is_taken_though_the_next_offer_came_first(child: Child):
+    board, found = child.board, []
+    for script, holds in ((b"second", True), (b"third", False), (b"fourth", False)):
+        board.put(ConfigRevision(child.config, script)), board.offer()
+        child.beat()
+        board.settle(holds)
+        found.append((child.script, board.active(child.slot)))
+    child.beat()
+    assert (found, child.script) == ([(b"", 1), (b"second", 2), (b"second", 2)], b"second")
+
+
 def test_a_child_that_the_system_refuses_its_share_says_so(log, lines):
     def enter_child(*_: object) -> None:
         raise MemoryError
