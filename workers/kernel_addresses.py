@@ -51,7 +51,8 @@ class AddressTable:
 
     def __init__(self) -> None:
         self._links: dict[int, bool] = {}  # interface: is it up and running
-        self._addresses: dict[int, dict[Address, Network]] = {}
+        # By interface. It may have an address several times, each with another prefix.
+        self._addresses: dict[int, dict[Address, set[int]]] = {}
         self._waiting: list[int] = []  # the dumps that are still to come, the one under way first
         self._sequence = 0
         self._interrupted = False
@@ -92,9 +93,11 @@ class AddressTable:
         return 0
 
     def network_of(self, address: Address) -> Network | None:
-        """The network that an address of this machine was given with; None for others."""
-        found = (addresses.get(address) for addresses in self._addresses.values())
-        return next((network for network in found if network is not None), None)
+        """The widest network that an address of this machine was given with; None for others."""
+        for addresses in self._addresses.values():
+            if address in addresses:
+                return ipaddress.ip_network((address, min(addresses[address])), strict=False)
+        return None
 
     def feed(self, data: bytes) -> bool:
         """One datagram of the kernel; whether request() has to be sent now."""
@@ -141,10 +144,11 @@ class AddressTable:
         if len(values.get(IFA_FLAGS, b"")) == 4:
             (flags,) = struct.unpack("=I", values[IFA_FLAGS])
         there = self._addresses.setdefault(interface, {})
+        others = there.pop(address, set()) - {prefix}
         if is_new and not flags & UNUSABLE:
-            there[address] = ipaddress.ip_network((address, prefix), strict=False)
-        else:
-            there.pop(address, None)
+            there[address] = {prefix, *others}
+        elif others:
+            there[address] = others
 
 
 def _aligned(length: int) -> int:

@@ -96,6 +96,15 @@ def test_one_interface_is_enough():
     assert table.has(VIP)
 
 
+def test_an_address_that_was_given_with_two_networks_stays_until_both_are_gone():
+    table = completed(link(2), address(VIP, prefix=32), address(VIP))
+    found = [(table.has(VIP), table.interface_of(VIP), str(table.network_of(VIP)))]
+    for prefix in (24, 32):
+        table.feed(address(VIP, kind=module.RTM_DELADDR, prefix=prefix))
+        found.append((table.has(VIP), table.interface_of(VIP), str(table.network_of(VIP))))
+    assert found == [(True, 2, "192.0.2.0/24"), (True, 2, "192.0.2.10/32"), (False, 0, "None")]
+
+
 def test_the_local_address_of_a_point_to_point_link_is_ours():
     table = completed(link(2))
     peer = ipaddress.ip_address("192.0.2.99")
