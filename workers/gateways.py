@@ -167,7 +167,7 @@ def contact_by_name(aor: str, our_name: str, gateway: Uri) -> str:
         return ""
     way = "tls" if gateway.scheme == b"sips" else gateway.transport.decode()
     user = aor.partition(":")[2].rpartition("@")[0]
-    return f"sip:{user}@{our_name}" + f";transport={way}" * bool(way)
+    return "sip:" + f"{user}@" * bool(user) + our_name + f";transport={way}" * bool(way)
 
 
 def domain_of(aor: str) -> str:

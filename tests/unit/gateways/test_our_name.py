@@ -150,6 +150,8 @@ def test_an_account_at_another_port_is_registered_there():
     said = {"uri": "sip:192.0.2.51", "aor": "sips:us@carrier.example:5071;x", "our_name": NAME}
     entry = entry_of("gw", GatewaySettings.model_validate(said))
     assert (entry.registrar, entry.contact) == ("sips:carrier.example:5071", f"sip:us@{NAME}")
+    whole = entry_of("gw", GatewaySettings.model_validate({**said, "aor": "sip:carrier.example"}))
+    assert whole.contact == f"sip:{NAME}", "an account without a user"
 
 
 @pytest.mark.parametrize(
