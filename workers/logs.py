@@ -169,27 +169,28 @@ def text_line(when: datetime, level: str, who: str, event: str, fields: dict[str
 def json_line(when: datetime, level: str, who: str, event: str, fields: dict[str, object]) -> bytes:
     """A line for machines: one JSON object."""
     process, _, pid = who.rpartition("[")
-    line = {
+    head = {
         "time": when.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
         "level": level,
         "process": process,
         "pid": int(pid.rstrip("]")),
-        "event": event,
-        **{key: _json_value(value) for key, value in fields.items()},
+        "event": _shown(event),
     }
-    text = plain_json(orjson.dumps(line))
-    if len(text) < LINE_BYTES:
-        return text + b"\n"
-    for key in fields:  # an object cut in the middle is no object: shorten its parts
-        line[key] = _shown(fields[key])[:256]
-    text = plain_json(orjson.dumps(line))
-    return (
-        text + b"\n" if len(text) < LINE_BYTES else orjson.dumps({**line, **_gone(fields)}) + b"\n"
-    )
+    for show in (_json_value, _shortened, _gone):  # an object cut in the middle is no object
+        more = {f"{key}_" if key in head else key: show(value) for key, value in fields.items()}
+        text = plain_json(orjson.dumps(head | more))
+        if len(text) < LINE_BYTES:
+            return text + b"\n"
+        head["event"] = _shortened(event)
+    return plain_json(orjson.dumps(head)) + b"\n"
 
 
-def _gone(fields: dict[str, object]) -> dict[str, object]:
-    return dict.fromkeys(fields, "...")
+def _shortened(value: object) -> object:
+    return _shown(value)[:256]
+
+
+def _gone(value: object) -> object:
+    return "..."
 
 
 def _json_value(value: object) -> object:
@@ -218,7 +219,10 @@ def _quoted(text: str) -> str:
 
 
 def _cut(line: bytes) -> bytes:
-    return line + b"\n" if len(line) < LINE_BYTES else line[: LINE_BYTES - 4] + b"...\n"
+    if len(line) < LINE_BYTES:
+        return line + b"\n"
+    # Between letters: the journal shows no line that is not UTF-8.
+    return line[: LINE_BYTES - 4].decode("utf-8", "ignore").encode() + b"...\n"
 
 
 class LogPipe:
