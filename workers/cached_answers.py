@@ -18,8 +18,8 @@ SCAN_BATCH: Final = 500
 def kept_under(config: Config, user: str, realm: str) -> list[bytes]:
     """Whatever is cached of a user: in a realm for several domains, in each of them."""
     realm = plain_domain(realm.encode()).decode()
-    domains = dict.fromkeys([realm, *config.node.domains])
     realms = dict.fromkeys([realm, config.auth.realm or realm])
+    domains = dict.fromkeys([*realms, *config.node.domains])
     return [
         subscriber_key(user.encode(), each.encode(), domain.encode(), full_name.encode())
         for each in realms

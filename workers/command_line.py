@@ -326,7 +326,7 @@ def db_add_user(user: str, config: Path) -> None:
     is_kept = settings.auth.calculate_ha1
     for url in settings.storage.sql_urls:
         print(f"{subscribers.add_user(url, name, domain, realm, password, is_kept)}.")
-    _tell_server(config, "auth_drop", {"user": name, "realm": realm})
+    _tell_server(config, "auth_drop", {"user": name, "realm": domain})
 
 
 @command("db remove-user", USER, CONFIG)
@@ -341,8 +341,7 @@ def db_remove_user(user: str, config: Path) -> None:
     if not any(found):
         raise SipherdError(f"there is no user {name}@{domain}")
     print(f"{name}@{domain} removed.")
-    realm = settings.auth.realm or domain
-    _tell_server(config, "auth_drop", {"user": name, "realm": realm})
+    _tell_server(config, "auth_drop", {"user": name, "realm": domain})
     _tell_server(config, "ul_rm", {"table_name": "location", "aor": f"{name}@{domain}"})
 
 

@@ -83,6 +83,16 @@ def test_whatever_is_cached_of_a_user_is_dropped(child, tables, realm):
     assert tables.answers.count == 0
 
 
+def test_a_user_is_dropped_by_a_domain_that_only_the_database_has(child, tables):
+    for domain in (b"listed.example", b"Voice"):
+        key = subscriber_key(b"carol", b"Voice", domain, b"")
+        answers_of(tables).keep(key, FOUND, b"\1", int(time.time()))
+    auth = child.config.auth.model_copy(update={"realm": "Voice"})
+    child.config = child.config.model_copy(update={"auth": auth})
+    assert Commands(child).call("auth_drop", ["carol", "Listed.Example."]) == "OK"
+    assert tables.answers.count == 0
+
+
 def test_the_storage_process_of_the_first_version_tells_of_no_hashes(child, tables):
     lists = Lists(child, tables, worker=None, ask=None)  # type: ignore[arg-type]
     lists.seen = dict.fromkeys(lists.seen, 1)
