@@ -323,10 +323,15 @@ def db_add_user(user: str, config: Path) -> None:
     password = _asked_password()
     realm = settings.auth.realm or domain
     _database_with_tables(settings)
-    is_kept = settings.auth.calculate_ha1
-    for url in settings.storage.sql_urls:
-        print(f"{subscribers.add_user(url, name, domain, realm, password, is_kept)}.")
-    _tell_server(config, "auth_drop", {"user": name, "realm": domain})
+    is_kept, is_changed = settings.auth.calculate_ha1, False
+    try:
+        for url in settings.storage.sql_urls:
+            done = subscribers.add_user(url, name, domain, realm, password, is_kept)
+            is_changed = True
+            print(f"{done}.")
+    finally:  # also where a later database is away
+        if is_changed:
+            _tell_server(config, "auth_drop", {"user": name, "realm": domain})
 
 
 @command("db remove-user", USER, CONFIG)
@@ -337,12 +342,17 @@ def db_remove_user(user: str, config: Path) -> None:
     settings = _load(config)
     name, domain = subscribers.parse_user(user, _own_domains(settings))
     _database_with_tables(settings)
-    found = [subscribers.remove_user(url, name, domain) for url in settings.storage.sql_urls]
-    if not any(found):
-        raise SipherdError(f"there is no user {name}@{domain}")
-    print(f"{name}@{domain} removed.")
-    _tell_server(config, "auth_drop", {"user": name, "realm": domain})
-    _tell_server(config, "ul_rm", {"table_name": "location", "aor": f"{name}@{domain}"})
+    is_found = False
+    try:
+        for url in settings.storage.sql_urls:
+            is_found |= subscribers.remove_user(url, name, domain)
+        if not is_found:
+            raise SipherdError(f"there is no user {name}@{domain}")
+        print(f"{name}@{domain} removed.")
+    finally:  # also where a later database is away
+        if is_found:
+            _tell_server(config, "auth_drop", {"user": name, "realm": domain})
+            _tell_server(config, "ul_rm", {"table_name": "location", "aor": f"{name}@{domain}"})
 
 
 @command("db users", CONFIG)
