@@ -303,7 +303,8 @@ def db_check(config: Path) -> None:
         raise SystemExit(1)
     settings = _load(config)
     faults = 0
-    for number, url in enumerate(settings.storage.sql_urls):
+    for url in settings.storage.sql_urls:
+        number = settings.storage.urls.index(url)
         for sentence in faulty_rows(url, settings):
             print(f"database {number}: {sentence}.")
             faults += 1

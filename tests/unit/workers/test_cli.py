@@ -275,6 +275,19 @@ def test_help_shows_the_names_of_sections(words, about, capsys, monkeypatch):
     assert about in called(capsys, monkeypatch, *words, "--help")[1]
 
 
+def test_a_database_has_one_number_though_redis_stands_before_it(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("workers.storage.setup.check", lambda url: [])  # it would ask Redis
+    text = """a.toml: storage.urls = ["sqlite:///a.db"]
+$ sipherd db create -c a.toml
+$ sqlite3 a.db INSERT INTO dialplan (dpid, match_op, match_exp) VALUES (7, 1, '(0')
+b.toml: storage.urls = ["redis://127.0.0.1", "sqlite:///a.db"]
+$ sipherd db users -c b.toml
+$ sipherd db check -c b.toml"""
+    found = "\n".join(Shell(tmp_path, capsys, monkeypatch).played(text))
+    assert "database 1: dialplan 1 is left out" in found
+    assert "db users -c b.toml\n$" in found
+
+
 def test_a_password_is_typed_twice_alike(monkeypatch, capsys):
     typed = iter(["", "night", "nihgt", "night", "night"])
     monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
