@@ -6,7 +6,7 @@ import re
 from collections.abc import Container
 
 from workers.convert.scope import BY_PRIORITY, BY_WEIGHT, REWRITES_URI
-from workers.convert.settings import LOCAL, Settings, Value
+from workers.convert.settings import LOCAL, TRANSPORTS, Settings, Value
 
 INACTIVE, DISABLED, PROBED = 1, 4, 8  # flags of dispatcher.list
 
@@ -61,7 +61,7 @@ def _order(made: Settings) -> None:
 def _advertise(made: Settings) -> None:
     """`advertised_address` holds for every listener of its family that does not say it."""
     for host in made.hosts:
-        for kind in ("udp", "tcp"):
+        for kind in TRANSPORTS:
             listed = made.listed("listen", kind)
             for at, each in enumerate(listed):
                 if "=" not in each and ("[" in each) == ("[" in host):
