@@ -98,7 +98,7 @@ def run_command(words: list[str]) -> int | None:
         if "--" in rest:
             rest.remove("--")
         values["words"] = rest
-    elif files := [word for word in rest if Path(word).is_file()]:
+    elif "config" in values and (files := [word for word in rest if Path(word).is_file()]):
         print(f"sipherd: write `{parser.prog} -c {files[0]}`.", file=sys.stderr)
         return WRONG_ARGUMENTS
     elif rest:
