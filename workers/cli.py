@@ -11,6 +11,7 @@ from workers.plain_sources import choose_form
 from workers.supervisor.upgrade_environment import TRIAL, VARIABLE
 
 PANIC = "PanicException"  # what modules written in Rust raise then, and no module exports
+INTERRUPTED = 130  # as shells say it
 
 
 def main() -> None:
@@ -36,6 +37,9 @@ def main() -> None:
     except MemoryError:
         _give_back("the system gives no memory")
         _fail("sipherd: the system gives no memory.")
+    except KeyboardInterrupt:  # as `health --watch` is ended
+        _give_back("it was interrupted")
+        _fail(status=INTERRUPTED)
     except BaseException as error:
         _give_back(repr(error))
         if isinstance(error, SystemError) or type(error).__name__ == PANIC:

@@ -373,8 +373,17 @@ def _load(config: Path) -> Config:
 
 def _asked_password() -> str:
     """The first line of the input, or what somebody at a terminal types twice."""
-    if not sys.stdin.isatty():
-        return sys.stdin.readline().rstrip("\r\n")
+    try:
+        password = _typed_twice() if sys.stdin.isatty() else sys.stdin.readline().rstrip("\r\n")
+        password.encode()
+    except EOFError:
+        raise SipherdError("no password was given") from None
+    except UnicodeError:
+        raise SipherdError("the password is not UTF-8, as phones hash it") from None
+    return password
+
+
+def _typed_twice() -> str:
     from getpass import getpass
 
     while True:

@@ -242,6 +242,7 @@ def test_json_is_as_readable_as_the_output_allows(encoding, shown, tmp_path, cap
         (BrokenPipeError(), "nobody reads its output"),
         (OSError(24, "Too many"), "[Errno 24] Too many"),
         (MemoryError(), "the system gives no memory"),
+        (KeyboardInterrupt(), "it was interrupted"),
         (KeyError(3), "KeyError(3)"),
     ],
 )
@@ -295,6 +296,32 @@ def test_a_password_is_typed_twice_alike(monkeypatch, capsys):
     assert command_line._asked_password() == "night"
     assert [*typed] == []
     assert capsys.readouterr().err == 2 * "That was empty, or not the same twice.\n"
+
+
+@pytest.mark.parametrize("errors", ["strict", "surrogateescape"])  # the latter in the C locale
+def test_a_password_is_the_first_line_with_its_blanks_in_utf_8(errors, monkeypatch):
+    def asked(given: bytes) -> str:
+        piped = io.TextIOWrapper(io.BytesIO(given), "utf-8", errors, newline="\n")
+        monkeypatch.setattr("sys.stdin", piped)
+        return command_line._asked_password()
+
+    assert asked(b" a b \r\nmore\n") == " a b "
+    with pytest.raises(SipherdError, match="not UTF-8"):
+        asked(b"Zo\xeb\n")
+
+
+@pytest.mark.parametrize(
+    ("key", "status", "said"),
+    [(KeyboardInterrupt, 130, ""), (EOFError, 1, "sipherd: no password was given.\n")],
+)
+def test_who_gives_up_at_a_terminal_sees_no_trace(key, status, said, tmp_path, capsys, monkeypatch):
+    def press() -> str:
+        raise key
+
+    (file := tmp_path / "s.toml").touch()
+    monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
+    monkeypatch.setattr("getpass.getpass", press)
+    assert called(capsys, monkeypatch, "db", "add-user", "a", "-c", str(file)) == (status, "", said)
 
 
 @pytest.mark.parametrize(
