@@ -185,6 +185,7 @@ class AntiEntropy:
         donor_synced = beat is not None and beat.synced
         self._questions += 1
         question = now << 16 | self._questions & 0xFFFF
+        self.links[donor].following.has_missed = False
         self.pull = Pull(donor, question, donor_synced, now, now)
         self._send_question(self.pull, now)
 
@@ -259,10 +260,11 @@ class AntiEntropy:
     def _finish(self, link: Link, pull: Pull, now: int) -> None:
         self.pull = None
         self._taken = (pull.donor, pull.question)
-        link.trouble = ""
-        link.following.quarantine = 0
-        link.following.handle(LinkEvent.COMPARED)
-        link.following.compare_at = now + self.settings.pace.repair
+        if not link.following.has_missed:  # else the donor may have been past that record already
+            link.trouble = ""
+            link.following.quarantine = 0
+            link.following.handle(LinkEvent.COMPARED)
+            link.following.compare_at = now + self.settings.pace.repair
         link.owes_ack = True
         self.last = {"node": pull.donor, "records": pull.count, "new": pull.news, "at": now}
         self.wire.tallies["snapshots"] += 1

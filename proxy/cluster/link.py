@@ -38,7 +38,7 @@ class LinkEvent(IntEnum):
     RESUMED = 3  # it goes on where we were
     FRESH = 4  # it cannot: from now on, and the rest by comparing
     MISSED = 5  # it had to skip some changes, or we could not take one
-    COMPARED = 6  # a snapshot of it came whole
+    COMPARED = 6  # a snapshot of it came whole, and nothing was missed meanwhile
 
 
 _D, _G, _C, _F = LinkState
@@ -64,11 +64,13 @@ class Following:
         self.greeting = 0  # the last question, and when it may be asked again
         self.ask_at = 0
         self.compare_at = 0
+        self.has_missed = False  # something, since a snapshot was asked for last
         self.quarantine = 0  # the version whose clock leads too far
 
     def handle(self, event: LinkEvent) -> LinkState:
         """One step of the table; what it is now."""
         self.state = TABLE[self.state][event]
+        self.has_missed |= event == LinkEvent.MISSED
         if self.state == LinkState.FOLLOWING:
             self.complete = True
         elif event in (LinkEvent.REBORN, LinkEvent.FRESH, LinkEvent.MISSED):

@@ -235,6 +235,23 @@ def test_what_belongs_to_an_older_question_changes_nothing():
     assert not donor.is_waited_for
 
 
+@pytest.mark.parametrize("how", ["ring overrun", "table out"])
+def test_what_is_missed_while_a_snapshot_comes_is_fetched_by_the_next(how):
+    """This one has passed the record already."""
+    pair, _, joiner = with_much_to_tell()
+    while joiner.pull is None or not joiner.pull.count:
+        pair.run(2, 2)
+    pair.stores[1].overrun = how == "ring overrun"
+    pair.clusters[2].set_capability(DESTINATIONS, how != "table out", pair.now)
+    pair.put(1, b"call0", b"new")
+    pair.run(2, 2)
+    pair.clusters[2].set_capability(DESTINATIONS, True, pair.now)
+    for _ in range(100):
+        pair.run(20)
+        assert not joiner.is_synced() or pair.stores[2].records == pair.stores[1].records
+    assert joiner.is_synced()
+
+
 def test_who_misses_a_part_of_a_snapshot_gets_it_again_but_not_for_each_complaint():
     pair, donor, _ = with_much_to_tell()
     pair.keep = lambda source, target, frame: frame.kind != FrameKind.SNAPSHOT
