@@ -30,6 +30,7 @@ from tests.unit.workers.test_live_settings import with_one
 from tests.unit.workers.test_timekeeper import put
 from workers.child import Child
 from workers.control.commands import Commands
+from workers.day_samples import samples_in
 from workers.dialogs import tracker_of
 from workers.internal_messages import InternalMessage
 from workers.mailbox import Mailbox
@@ -38,7 +39,7 @@ from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
 from workers.tables.folder import DAY
 from workers.timekeeper.day import DayKeeper
-from workers.timekeeper.dialogs import DialogKeeper, Lifetimes
+from workers.timekeeper.dialogs import CdrFile, DialogKeeper, Lifetimes, dids_at_end
 from workers.timekeeper.history import HistoryKeeper
 from workers.timekeeper.process import Sweeper
 
@@ -106,8 +107,17 @@ def test_ended_calls_are_written_and_then_forgotten(node, lines, monkeypatch):
     details = [call_detail(each.record(), [b"price"]) for each in (dialog, other)]
     assert sorted(map(orjson.loads, written), key=itemgetter("call_id")) == details
     assert node.child.tables.slots.total(counters.CDR_WRITTEN) == 2
-    assert [line for line in lines if "call ended" in line and dialog.record().whole_did in line]
-    assert node.told() == []
+    (said,) = (line for line in lines if "call ended" in line and details[0]["did"] in line)
+    assert ("price" in said, "secret" in said, node.told()) == (True, False, [])
+
+
+def test_a_call_that_a_dead_timekeeper_has_written_is_not_written_again(node):
+    first, second, file = node.ended(), node.call(3), CdrFile(node.child.config.dialog.cdr_file)
+    assert second.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    assert file.append([call_detail(first.record(), [])])
+    assert node.tick(5) == 0
+    assert dids_at_end(file.path) == [each.record().whole_did for each in (first, second)]
+    assert node.child.tables.slots.total(counters.CDR_WRITTEN) == 1
 
 
 def test_many_calls_are_seen_to_in_stretches_with_signs_of_life_between(node, pauses, monkeypatch):
@@ -162,11 +172,12 @@ def test_a_call_whose_record_cannot_be_written_waits_and_stays_ended(child, tmp_
     child.config = configured(tmp_path, cdr_file=tmp_path)
     node = Node(child)
     dialog, failures = node.ended(), []
+    assert node.call(3).end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     for seconds in (5, 9, 10):
-        assert node.tick(seconds) == 1
+        assert node.tick(seconds) == 2
         failures.append(child.tables.slots.total(counters.CDR_FAILURES))
     assert failures == [1, 1, 2]
-    assert f'records wait file={tmp_path} reason="Is a directory" calls=1' in lines[-1]
+    assert f'records wait file={tmp_path} reason="Is a directory" calls=2' in lines[-1]
     dialog.answered(response(200, b"late"), b"s:2", b"192.0.2.2:5060")
     assert not dialog.is_live
 
@@ -245,6 +256,13 @@ def test_a_sample_of_the_day_has_all_calls_and_each_phone_s_user_once(node, line
     (node.child.config.node.runtime_dir / DAY).with_suffix(".new").mkdir()
     day.tick(NOW)
     assert 'curves not written reason="Is a directory"' in lines[-1]
+
+
+def test_a_sample_is_of_five_minutes_and_stays_for_a_day_whoever_dies(child):
+    for seconds in (0, 299, 300, 86_400):
+        DayKeeper(child).tick(NOW + seconds)
+    kept = samples_in(child.config.node.runtime_dir / DAY)
+    assert [begun - NOW for begun, *_ in kept] == [300, 86_400]
 
 
 def test_a_new_revision_holds_from_its_commit_on(node, tmp_path):

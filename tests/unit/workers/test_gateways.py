@@ -29,6 +29,7 @@ from proxy.shm.gateway_table import (
     HEARD_AT,
     MISSES,
     REGISTER_CSEQ,
+    REGISTERED_AT,
     REGISTRATION,
     RESIZED,
     GatewayTable,
@@ -385,6 +386,22 @@ def test_a_gateway_in_doubt_is_asked_at_once_and_one_that_is_switched_off_never(
         assert len(asked) == questions
 
 
+def test_a_question_that_no_worker_has_heard_is_asked_again(berlin, monkeypatch):
+    heard = [False, True, False]
+    monkeypatch.setattr(module, "send_to_owner", lambda *_: heard.pop(0))
+    berlin.seconds = 60
+    for _ in range(3):
+        berlin.tick()
+    assert heard == [False]
+
+
+def test_rules_go_by_the_seconds_of_the_wall_clock(berlin, monkeypatch):
+    walls = []
+    monkeypatch.setattr(Recurrences, "look", lambda _, _source, wall: walls.append(wall))
+    berlin.tick()
+    assert walls == [WALL // 1_000 + 2]
+
+
 def test_a_turn_asks_some_of_many_gateways(berlin, monkeypatch):
     asked = []
     monkeypatch.setattr(berlin.keeper, "_ask", lambda *_: asked.append(berlin.seconds))
@@ -425,12 +442,15 @@ def test_no_gateway_seems_down_while_there_are_no_connections(berlin):
     sets = {"carriers": GatewaySetSettings.model_validate({"members": {"north": north}})}
     berlin.child.config = berlin.child.config.model_copy(update={"gateways": sets})
     flow, row, asked = SimpleNamespace(state=0), berlin.table.find(b"north"), []
-    berlin.child.streams = SimpleNamespace(flows=SimpleNamespace(tables=[flow]))
+    berlin.child.streams = SimpleNamespace(
+        flows=SimpleNamespace(tables=[SimpleNamespace(state=0), flow])
+    )
     for flow.state in (0, OPEN, 0):
         berlin.seconds += 60
         berlin.tick()
         asked.append((berlin.keeper._serial, berlin.table.get(row, REGISTER_CSEQ) > 0))
     assert asked == [(0, False), (1, True), (2, True)]
+    assert berlin.table.time(row, REGISTERED_AT) == WALL // 1_000 + 124
     berlin.child.tables.cluster = ClusterPage.create(None, 1, ["vip"])
     berlin.child.config = with_one(berlin.child.config, "dialog", "sharing_tag", "vip")
     berlin.seconds += 600

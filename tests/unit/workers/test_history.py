@@ -230,6 +230,11 @@ def test_other_nodes_hear_of_an_answered_call_and_so_many_others_are_known(
     for name in b"abacbcad":
         keeper.keep_call(store, b"%c\0a" % name)
     assert b"".join(Event.decode(each[1:]).call_id for each in child.clusterer.take(9)) == b"abcad"
+    record = decode(b"a\0a", store.read(b"a\0a")[0])
+    record.created_ms += 1  # the same phone tries again
+    assert table.commit(record.key, store.read(record.key)[1], encode(record), NOW, 0)
+    keeper.keep_call(store, record.key)
+    assert len(child.clusterer.take(9)) == 1
 
 
 def test_what_others_tell_waits_for_the_file_while_there_is_room(child, keeper, pauses, lines):
@@ -296,6 +301,7 @@ def test_a_file_changes_its_size_and_keeps_what_it_has(tmp_path, child, keeper):
     keeper.keep(CALL)
     path = child.config.node.runtime_dir / HISTORY
     keeper.close()
+    path.with_suffix(".new").write_bytes(b"of one that died in the midst of this")
     larger = open_events(History, path, 2 << 20, pytest.fail)
     assert larger.file_bytes == 2 << 20 == path.stat().st_size
     assert History.join(str(path)).find(ALICE, 9) == [CALL._replace(node=child.config.node.id)]
@@ -312,9 +318,9 @@ def test_without_hours_there_is_none(child):
     path = child.config.node.runtime_dir / HISTORY
     path.write_bytes(b"of before")
     keeper = HistoryKeeper(child)
+    child.log.keep(CALL), child.log.keep(CALL._replace(code=503, times=3))
     keeper.tick(0.0, NOW * 1_000)
-    keeper.keep(CALL), keeper.keep(CALL._replace(code=503))
-    assert keeper.day.failures == 1
+    assert keeper.day.failures == 3
     assert [since for since, *_ in samples_in(path.with_name(DAY))] == [NOW]
     assert not path.exists()
     with pytest.raises(CommandError, match="history_hours is 0"):
@@ -340,17 +346,21 @@ def test_the_short_way_of_answered_calls_keeps_the_same(host):
 
 
 def test_invented_names_displace_nobody(child, keeper):
-    for number in range(2_000):  # what is no refusal takes nothing of their room
+    keeper.tick(1e6, NOW * 1_000)  # quiet days make their room no larger
+    wrong = Event(EventKind.REFUSED, CALL.at_ms, b"dave@x", code=401)
+    for number in range(2_000):  # what is no refusal, or the same again, takes nothing of it
         keeper.keep(CALL._replace(code=200, who=b"carol@x", call_id=b"c%d" % number))
+        keeper.keep(wrong._replace(at_ms=wrong.at_ms + number))
     keeper.keep(CALL._replace(code=200))
     for number in range(20_000):
         name = b"%d@example.com" % number
         keeper.keep(CALL._replace(at_ms=CALL.at_ms + number, who=name, code=403, call_id=name))
     keeper.keep(CALL._replace(code=200, call_id=b"c2@x"))
-    assert len(told(child, "4930111")) == 2
+    keeper.keep(Event(EventKind.MOVED, CALL.at_ms, ALICE))
+    assert len(told(child, "4930111")) == 3
     assert told(child, "7") != []
     assert told(child, "19999") == []
-    keeper.tick(600.0, NOW * 1_000)  # there is room again for as many as belong into ten minutes
+    keeper.tick(1e6 + 600, NOW * 1_000)  # there is room again for those of ten minutes
     late = [CALL._replace(who=b"late%d@x" % number, code=403) for number in range(30)]
     for event in late:
         keeper.keep(event)

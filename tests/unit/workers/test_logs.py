@@ -268,6 +268,10 @@ def test_a_renamed_file_is_let_go(tmp_path):
     assert dids_at_end(tmp_path / "cdr.jsonl.1") == ["1.1.1"]
     assert dids_at_end(file.path) == ["1.1.2"]
     assert file.has("1.1.1")
+    file.path.rename(tmp_path / "cdr.jsonl.2")
+    file.path.touch()  # as logrotate does
+    file.append([detail(3)])
+    assert dids_at_end(file.path) == ["1.1.3"]
 
 
 def test_the_next_process_knows_what_was_written_last(tmp_path):
@@ -295,6 +299,11 @@ def test_a_torn_line_is_taken_away(tmp_path):
     path.write_bytes(orjson.dumps(detail(1)) + b'\n{"did":"1.1.2","rea')
     assert CdrFile(path).append([detail(2)])
     assert dids_at_end(path) == ["1.1.1", "1.1.2"]
+    whole = b"x" * dialogs.TAIL_BYTES + b"\n" + path.read_bytes()
+    for torn in (9, dialogs.BLOCK_BYTES - 1, 200_000):
+        path.write_bytes(whole + b"x" * torn)
+        heir = CdrFile(path)
+        assert (heir.open(), heir.has("1.1.2"), path.stat().st_size) == (True, True, len(whole))
     path.write_bytes(b"x" * 200_000)
     assert CdrFile(path).append([detail(3)])
     assert path.read_bytes() == plain_json(orjson.dumps(detail(3))) + b"\n"

@@ -163,6 +163,9 @@ def test_many_are_registered_a_part_at_a_time(make: Callable[[], Keeper]) -> Non
     for name in [*members][1:]:  # the first has no row yet
         keeper.table.claim(name.encode(), WALL)
     assert [len(keeper.look(many)) for _ in range(3)] == [50, 9, 0]
+    for row in (keeper.table.find(name.encode()) for name in [*members][1:]):
+        keeper.table.put(row, REGISTRATION, REGISTERED), keeper.table.put(row, DISABLED, 1)
+    assert [len(keeper.look(many)) for _ in range(3)] == [50, 9, 0], "and so unregistered"
 
 
 def test_another_provider_is_registered_at_once_and_the_old_one_left(keeper: Keeper) -> None:

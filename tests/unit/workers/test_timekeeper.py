@@ -22,6 +22,8 @@ from proxy.registrar.tombstones import tombstone_of
 from proxy.script_tables.table import ScriptTable, Writer
 from proxy.shm import pipe_view
 from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.gateway_table import CHANGED_AT, DOWN
+from proxy.shm.history import EventKind, History
 from proxy.shm.layout import OWN_WORDS
 from proxy.shm.pipes import ADMITTED, REFUSED
 from proxy.shm.script_records import ScriptRecords
@@ -31,6 +33,7 @@ from proxy.versions.hlc import HybridClock
 from workers.child import Child
 from workers.kernel_sockets import kernel_name, read_text, waiting_bytes
 from workers.memory import FLOOD, MemoryTrimmer
+from workers.settings.contents import DESTINATIONS, TABLES
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.node import ListenSettings
 from workers.settings.sections import Config
@@ -132,11 +135,16 @@ def test_a_turn_comes_each_second_or_more_often(child, monkeypatch, reason, is_o
     assert process.run(child) == 0
     put(child, b"gone@x", NOW - 1)
     put(child, b"live@x", NOW + 60)
+    child.tables.gateways.put(child.tables.gateways.claim(b"north", NOW), DOWN, 1)
+    child.tables.gateways.put_time(child.tables.gateways.find(b"north"), CHANGED_AT, NOW)
     pause_ms = turns[0](now, 1_000 * NOW)
     assert pause_ms == 200 if is_often else 500_000 < pause_ms <= 601_000
     assert [key for key, _ in child.tables.location.scan(0, 100)[0]] == [b"live@x"]
     assert child.tables.slots.total(counters.SHMEM_MAX_USED_SIZE) > 0
-    assert (child.config.node.runtime_dir / HISTORY).exists()
+    kinds = [
+        each.kind for each in History.join(str(child.config.node.runtime_dir / HISTORY)).events()
+    ]
+    assert kinds == [EventKind.GATEWAY_DOWN] * (reason is a_gateway) + [EventKind.EXPIRED]
 
 
 def test_what_is_full_is_said_once_a_minute_for_the_whole_node(child, lines):
@@ -164,9 +172,10 @@ def test_alarms_outlive_a_reset(child, lines):
     worker.add(counters.INBOX_FULL, 9)
     alarms.tick(10.0)
     child.tables.slots.reset(counters.INBOX_FULL)
-    worker.add(counters.INBOX_FULL, 2)
-    alarms.tick(80.0)
-    assert [line.rpartition(" ")[2].strip() for line in lines] == ["lost=9", "lost=2"]
+    for second in (20.0, 80.0):
+        worker.add(counters.INBOX_FULL, 6)
+        alarms.tick(second)
+    assert [line.rpartition(" ")[2].strip() for line in lines] == ["lost=9", "lost=12"]
 
 
 def test_each_bound_has_its_line(child, lines):
@@ -242,12 +251,12 @@ def test_a_tombstone_stays_until_the_database_and_every_node_have_it(child, monk
         assert child.tables.location.count == left
 
 
-@pytest.mark.parametrize("is_shared", [True, False])
+@pytest.mark.parametrize("shared", [TABLES, DESTINATIONS])
 def test_what_was_removed_is_forgotten_once_every_node_knows_it(
-    child, tmp_path, monkeypatch, is_shared
+    child, tmp_path, monkeypatch, shared
 ):
     """Else a node that was away would bring it back."""
-    monkeypatch.setattr(Config, "replicates", lambda self, content: is_shared)
+    monkeypatch.setattr(Config, "replicates", lambda self, content: content == shared)
     records = ScriptRecords.create(str(tmp_path / "a.table"), 100, seed=7)
     child.tables.scripts = {"a": records}
     page = child.tables.cluster = ClusterPage.create(None, 7, [], [1], 5)
@@ -269,8 +278,8 @@ def test_what_was_removed_is_forgotten_once_every_node_knows_it(
         for table, number in busy:
             table.arena.unlock(table.stripe_at(number))
         left.append(tuple(table.count for table in tables))
-    assert left == ([*[(1, 1)] * 3, (0, 0)] if is_shared else [(0, 0)] * 4)
-    assert child.tables.slots.total(counters.LOCK_TIMEOUTS) == len(tables) * is_shared
+    assert left == [*[(shared == TABLES, shared == DESTINATIONS)] * 3, (0, 0)]
+    assert child.tables.slots.total(counters.LOCK_TIMEOUTS) == 1
 
 
 def test_phones_that_have_left_make_room_for_others(child, lines, monkeypatch, pauses):
@@ -328,7 +337,7 @@ def test_a_phone_that_somebody_else_writes_is_counted_and_found_again(child, mon
 # -- The machine's load and the receive queues, as the timekeeper reads them ----------------------
 
 
-STAT = "cpu  100 5 20 800 50 1 2 3 0 0\ncpu0 1 1 1 1\n"
+STAT = "cpu  100 5 20 800 50 1 2 3 7 9\ncpu0 1 1 1 1\n"
 UDP = """   sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid
   412: 0100007F:13C4 00000000:0000 07 00000000:00001A00 00:00000000 00000000     0
   413: 0100007F:13C4 00000000:0000 07 00000000:00000100 00:00000000 00000000     0
@@ -373,6 +382,16 @@ def test_what_waits_in_a_real_socket_is_seen(child):
         receiver.recv(2_000)
         gauge.tick(11.2)
         assert pipes.check(b"busy", 100, NETWORK, 11_200) == ADMITTED
+
+
+def test_what_waits_by_both_families_counts_together(child, tmp_path, monkeypatch):
+    (queues := tmp_path / "udp").write_text(UDP)
+    monkeypatch.setattr("workers.timekeeper.load.QUEUES", (queues, queues))
+    listen = ListenSettings(udp=(Endpoint("127.0.0.2", 5060),))
+    child.config = child.config.model_copy(update={"listen": listen})
+    child.tables.pipes.check(b"busy", 0x900, NETWORK, 10_000)
+    LoadGauge(child).tick(10.0)
+    assert child.tables.pipes.check(b"busy", 0x900, NETWORK, 10_000) == REFUSED
 
 
 def test_feedback_pipes_get_their_drop_rate(child):
@@ -420,7 +439,7 @@ def test_calls_that_begin_are_looked_for_in_each_turn_and_all_else_each_second(
     keeper = SimpleNamespace(is_followed=is_followed)
     keeper.follow = lambda now, _: followed.append(now)
     keeper.tick = lambda now, wall_ms: swept.append((now, wall_ms))
-    monkeypatch.setattr(process, "DialogKeeper", lambda *_: keeper)
+    monkeypatch.setattr(process, "DialogKeeper", lambda _child, _history: keeper)
     monkeypatch.setattr(process, "take_turns", turns)
     monkeypatch.setattr(time, "monotonic", lambda: clock[0])
     often = [int(SAMPLE_S * 1_000)] * 4
@@ -444,6 +463,7 @@ def test_unused_pipes_expire(child):
 def test_the_processor_time_of_a_process():
     while processor_time(os.getpid()) == 0:
         pass  # until it has worked for a hundredth of a second
+    assert processor_time(os.getppid()) > 0
     assert processor_time(2**23) == 0  # larger than any
 
 

@@ -85,7 +85,7 @@ def test_what_happened_waits_for_its_file_but_not_for_ever(child, keeper, failur
     before, keeper = keeper, HistoryKeeper(child)  # a version before still writes there
     child.log.keep(Event(EventKind.MOVED, NOW_MS, ALICE))
     for number in range(failures):
-        keeper.tick(AGAIN_S * number, NOW_MS)
+        keeper.tick(AGAIN_S * number, NOW_MS), keeper.tick(AGAIN_S * number + 1, NOW_MS)
         before.close()  # the history is free by now
     before.webhook.outbox.close()
     keeper.tick(AGAIN_S * failures, NOW_MS)
@@ -199,6 +199,7 @@ def test_an_answered_call_is_told_once_and_its_record_is_written(calls, node):
     node.keeper.tick(100.0, NOW_MS + 100_000)
     node.keeper.follow(101.0, NOW_MS + 101_000)
     assert node.told() == [("call_started", 0), ("call_ended", 9_000)]
+    assert told(node.history)[1]["data"]["variables"] == {"colour": "green"}
     record = json.loads(calls.config.dialog.cdr_file.read_text())
     assert (record["call_id"], record["variables"]) == ("call-1", {"colour": "green"})
 
@@ -206,9 +207,10 @@ def test_an_answered_call_is_told_once_and_its_record_is_written(calls, node):
 @pytest.mark.parametrize(
     ("is_answered", "looked_ms", "wanted", "events"),
     [
-        (True, LATE_MS - 1, EVENTS, [("call_started", 0), ("call_ended", 0)]),
-        (True, LATE_MS, EVENTS, [("call_ended", 0)]),  # a look has told of its begin
-        (False, 0, ("call_failed",), [("call_failed", 0)]),
+        (True, LATE_MS - 1, EVENTS, [("call_started", 0), ("call_ended", 500)]),
+        (True, LATE_MS, EVENTS, [("call_ended", 500)]),  # a look has told of its begin
+        (True, 0, ("call_ended",), [("call_ended", 500)]),
+        (False, 0, ("call_failed",), [("call_failed", 500)]),
     ],
 )
 def test_a_short_call_waits_until_it_can_be_told(
@@ -219,7 +221,9 @@ def test_a_short_call_waits_until_it_can_be_told(
     calls.config = with_one(calls.config, "webhook", "events", wanted)
     calls.log = Log(LogStyle("test", 0, False), LogLevels("info"), lines.take)
     node = Node(calls)
-    node.call(is_answered).end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    call = node.call(is_answered)
+    node.tracker.store.set_time(NOW_MS + 500)
+    call.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     node.keeper.tick(6.0, NOW_MS + 6_000)
     node.history.tick(7.0, NOW_MS)
     node.history.webhook.outbox.time_ms = NOW_MS + looked_ms  # it may be noted after that
@@ -243,7 +247,7 @@ def test_a_call_that_was_answered_while_nobody_looked_is_told_by_the_next_one(
         node.keeper.follow(0.0, NOW_MS)
     node.call()
     DialogKeeper(calls, node.history).follow(60.0, NOW_MS + 60_000)
-    assert node.told() == events
+    assert (node.told(), node.keeper.is_followed) == (events, wanted == EVENTS)
 
 
 @pytest.mark.parametrize("fell_behind", [False, True])
