@@ -276,7 +276,9 @@ class AntiEntropy:
         """A peer's beat says the sum of all it has: when ours is the same, nothing is missing."""
         if self.replication.is_scanned and root == self.replication.digests.root:
             link.verified_at = now
-            link.following.quarantine = 0
+            if link.following.quarantine:
+                link.following.quarantine = 0
+                link.trouble = ""
             if link.following.state == LinkState.FOLLOWING:
                 link.following.compare_at = now + self.settings.pace.repair
 

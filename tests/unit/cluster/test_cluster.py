@@ -480,6 +480,7 @@ def test_a_quarantine_ends_when_what_is_in_it_came_another_way():
     assert trio.holds(2, b"call")
     assert not following.quarantine
     assert cluster.comparison.is_synced()
+    assert standing(cluster, cluster.links[3], trio.now) == "has everything"
 
 
 def test_versions_hours_ahead_are_nobodys_clock(pair):
