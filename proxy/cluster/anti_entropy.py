@@ -334,7 +334,11 @@ class AntiEntropy:
         if not link.next_hop or now - serving.progress_at >= self.settings.pace.sync_silence:
             self.serving = None
             return False
-        for number, body in serving.fill(self.replication.store, self.settings.snapshot_window):
+        frames = serving.fill(self.replication.store, self.settings.snapshot_window)
+        is_searching = serving.end is None and not serving.under_way
+        if is_searching and now - serving.progress_at >= self.settings.pace.sync_silence // 5:
+            frames.append(serving.cut())  # lest both sides take a long search for silence
+        for number, body in frames:
             self.wire.send(link, FrameKind.SNAPSHOT, number, body)
             serving.sent_again_at = now
         if serving.is_over and not serving.end_sent:

@@ -17,7 +17,8 @@ question · `u8` gap.
 - What differs is decided when all changes of the donor so far are in its sums. Later ones come as
   DATA.
 - One SYNC_ACK may stand for several frames. Frames out of order are not taken; frames without
-  acknowledgement are sent again. Five seconds without progress end it.
+  acknowledgement are sent again. Five seconds without progress end it, so a donor that has
+  searched for one second sends what it has found, even if that is nothing.
 - Only when number, count and digest match what arrived is it whole. Then the receiver has
   everything that the donor had.
 
@@ -146,7 +147,7 @@ class Serving:
                 self._scan(store)
                 scans += 1
             elif self.rest:
-                fresh.append(self._cut())
+                fresh.append(self.cut())
             else:
                 self.end = SnapshotEnd(self.question, self.count, self.digest)
         return fresh
@@ -158,7 +159,8 @@ class Serving:
             records = [record for record in records if record[0] not in self.left_out]
         self.rest += those_wanted(records, self.wanted)
 
-    def _cut(self) -> tuple[int, bytes]:
+    def cut(self) -> tuple[int, bytes]:
+        """The next frame, of what has been found so far."""
         taken = fitting(self.rest)
         records = self.rest[:taken]
         del self.rest[:taken]

@@ -393,6 +393,21 @@ def test_a_snapshot_may_take_long_as_long_as_something_comes():
     assert len(pair.stores[2].records) == 200
 
 
+def test_a_long_search_for_what_differs_is_not_taken_for_silence(pair):
+    """With few turns, as on a busy node: it takes longer than anybody waits."""
+    for number in range(7_000):
+        for node in (1, 2):
+            pair.stores[node].records[DESTINATIONS, b"%d" % number] = make(1, 1, b"")
+    pair.put(1, b"call")
+    pair.run(20)
+    pair.stores[2].commit(DESTINATIONS, b"call", None, "lost")
+    pair.clusters[2].compare_now(pair.now)
+    pair.run(10_000, 500)
+    assert pair.holds(2, b"call")
+    assert pair.clusters[2].comparison.is_synced()
+    assert not pair.clusters[2].wire.tallies["snapshots_failed"]
+
+
 def test_a_snapshot_ends_under_writes():
     pair = Trio()
     del pair.clusters[2]
