@@ -81,9 +81,11 @@ class ChangeEncoder:
         form.look(body)
         rest = form.rest(body)
         found = self.digests.put(self._name, form.live, form.dead, rest)
-        if found:
-            self._tell(form.brief(body, rest) if found == _SAME_REST else body)
-            self._briefs += found == _SAME_REST
+        if found == _SAME_REST:
+            self._briefs += self._table not in self.disabled  # before its batch may be closed
+            self._tell(form.brief(body, rest))
+        elif found:
+            self._tell(body)
         return 0
 
     def _tell(self, body: bytes) -> int:

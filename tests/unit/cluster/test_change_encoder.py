@@ -120,6 +120,18 @@ def test_a_refresh_is_brief_once_the_strings_were_told():
         assert [batch[4] for batch in telling.batches.values()] == [brief]
 
 
+def test_a_brief_record_is_counted_with_the_batch_that_it_fills():
+    users = [b"%d@example.com" % number for number in range(bounds.BATCH_RECORDS + 1)]
+    disabled: set[int] = set()
+    telling, counted = ChangeEncoder(Digests(), FORMS, disabled), []
+    for version in (5, 6, 7):
+        disabled |= {LOCATION} if version == 7 else set()
+        take(telling, [(LOCATION, user, phone(version)) for user in users], 0)
+        telling.end()
+        counted.append([batch[4] for batch in telling.batches.values()])
+    assert counted == [[0, 0], [bounds.BATCH_RECORDS, 1], [0, 0]]
+
+
 # -- Refreshes travel without the strings that the peer has, and with them where it has not -------
 
 
