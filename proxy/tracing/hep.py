@@ -10,6 +10,7 @@ import re
 import struct
 from typing import Final
 
+from proxy.limits.bounds import CALL_ID_BYTES
 from proxy.sip.scanner import find_call_id
 
 MOST_BYTES: Final = 65_507  # of a packet, as of any datagram
@@ -65,7 +66,7 @@ def encode(
     else:
         sides = (_IPV4, _SOURCE_V4, source[4:8], _TO_V4, to[4:8])
     found = find_call_id(message)
-    call_id = message[found >> 16 : found & 0xFFFF] if found > 0 else b""
+    call_id = message[found >> 16 : found & 0xFFFF][:CALL_ID_BYTES] if found > 0 else b""
     chunks = b"".join(
         (
             *sides,

@@ -53,7 +53,10 @@ class Party:
         if named and self.is_in(contact_uri(named)):
             return True
         for value in message.headers(PROXY_AUTHORIZATION):
-            given = parse_credentials(value)
+            try:
+                given = parse_credentials(value)
+            except BadMessage:
+                continue
             if given is not None and self.is_in(b"sip:%b@%b" % (given.username, given.realm)):
                 return True
         return False

@@ -24,6 +24,8 @@ def test_what_is_no_whole_message_is_packed_too():
     packet = encode(side, side, False, 0, 1, INVITE + b"x" * 70_000)
     assert len(packet) == 65_507, "as many as a datagram holds"
     assert hep.read(packet).message.startswith(INVITE)
+    packet = encode(side, side, False, 0, 1, INVITE.replace(b"call-1", b"c" * 65_400))
+    assert (len(packet), hep.read(packet).call_id) == (65_507, "c" * 255)
 
 
 @pytest.mark.parametrize(

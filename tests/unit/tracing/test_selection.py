@@ -39,12 +39,19 @@ def selection(**filters: str) -> Selection:
     return Selection([Trace(3, "one", "udp:127.0.0.1:9060", 1, **filters)])
 
 
+LOGIN = (
+    'Proxy-Authorization: Digest username="4930111", realm="example.com", nonce="n", uri="u", '
+    'response="00000000000000000000000000000000"'
+)
+
+
 @pytest.mark.parametrize(
     "line",
     [
         "P-Preferred-Identity: <sip:+4930111@example.com>",
-        'Proxy-Authorization: Digest username="4930111", realm="example.com", nonce="n", uri="u", '
-        'response="00000000000000000000000000000000"',
+        LOGIN,
+        f"Proxy-Authorization: Basic abc\r\n{LOGIN}",
+        f"Proxy-Authorization: Digest malformed\r\n{LOGIN}",
     ],
 )
 def test_who_withholds_his_name_is_traced(line):
