@@ -36,27 +36,31 @@ class Editor:
                 return
         raise LockTimeout(f"the record of {aor!r} is changing too fast to add a binding")
 
-    def remove_contact(self, aor: bytes, contact: bytes, now: int, now_ms: int) -> bool:
-        """Remove the binding with exactly this contact; False when there is none."""
+    def remove_contact(
+        self, aor: bytes, contact: bytes, now: int, now_ms: int, received: bytes | None = None
+    ) -> bool:
+        """Remove the bindings with this contact, or the one at `received`; False without any."""
         for _ in range(ATTEMPTS):
             stored, stamp = self._look(aor)
             live = [binding for binding in stored if binding.is_live(now)]
-            gone = [binding for binding in live if binding.contact == contact]
+            gone = [binding for binding in live if _is_meant(binding, contact, received)]
             if not gone:
                 return False
-            kept = [binding for binding in live if binding.contact != contact]
+            kept = [binding for binding in live if not _is_meant(binding, contact, received)]
             if self._commit(aor, stamp, stored, kept, gone, self._version(stored, now_ms)):
                 return True
         raise LockTimeout(f"the record of {aor!r} is changing too fast to remove a binding")
 
-    def mark_silent(self, aor: bytes, contact: bytes, silent: bool, now_ms: int) -> bool:
+    def mark_silent(
+        self, aor: bytes, contact: bytes, silent: bool, now_ms: int, received: bytes | None = None
+    ) -> bool:
         """Say whether a phone leaves our pings unanswered; False when it has no such contact."""
         for _ in range(ATTEMPTS):
             stored, stamp = self._look(aor)
             version = self._version(stored, now_ms)
             found = False
             for binding in stored:
-                if binding.contact == contact and not binding.flags & REMOVED:
+                if _is_meant(binding, contact, received) and not binding.flags & REMOVED:
                     binding.silent, binding.version, found = silent, version, True
             if not found:
                 return False
@@ -121,3 +125,8 @@ class Editor:
             now = (version >> 16) // 1_000
             kept = buried(kept, stored, tombstones_of(gone, now, self.rules.node), version)
         return commit_bindings(self.table, aor, stamp, kept)
+
+
+def _is_meant(binding: Binding, contact: bytes, received: bytes | None) -> bool:
+    """Flows may share a contact (RFC 5626 §6), and so do the Call-IDs of `match_call_id`."""
+    return binding.contact == contact and received in (None, binding.received)

@@ -28,6 +28,7 @@ from proxy.registrar.layout import (
     SOCKET,
     TAG,
 )
+from proxy.registrar.push import MARK as WAKES
 from proxy.registrar.record import binding_count, is_live, string
 from proxy.shm.cluster_page import ClusterPage
 from proxy.shm.table import Table
@@ -106,8 +107,8 @@ class NatPings:
         self.open: dict[int, int] = {}
         self.open_before: dict[int, int] = {}
         # Whom to let ring with the others again when an answer comes after all.
-        self.silent: dict[int, tuple[bytes, bytes]] = {}
-        self.silent_before: dict[int, tuple[bytes, bytes]] = {}
+        self.silent: dict[int, tuple[bytes, bytes, bytes]] = {}
+        self.silent_before: dict[int, tuple[bytes, bytes, bytes]] = {}
 
     def due(
         self, wall_ms: int, interval: int, share: int, shares: int, call_id: bytes
@@ -169,12 +170,15 @@ class NatPings:
         host, _, port = received.rpartition(b":")
         if listener < 0 or not port.isdigit():  # a connection keeps its NAT open by itself
             return
-        address = address_of(host, int(port))
+        try:
+            address = address_of(host, int(port))
+        except (ValueError, OverflowError):  # a row of the database may say anything
+            return
         number = hash_call_id(aor + received + contact)
         missed = self.open_before.pop(number, 0)
         self.open[number] = missed + 1
         if missed >= MISSED or get_u16(payload, at + AT_SILENT):
-            self.silent[number] = (aor, contact)
+            self.silent[number] = (aor, contact, received)
             if self._look_after(aor, contact, payload, at, missed, now):
                 return
         pings.append((self.options(contact, socket, number, call_id), address, listener))
@@ -184,12 +188,14 @@ class NatPings:
     ) -> bool:
         """Let a phone that is silent be called last, and go when it should have come back."""
         modified, expires = get_u32(payload, at + AT_MODIFIED), get_u32(payload, at + AT_EXPIRES)
+        received = string(payload, at, RECEIVED)
+        is_overdue = expires != 0 and now > modified + (expires - modified) * OVERDUE
         with suppress(ShmError):  # somebody holds its lock: the next ping comes by here again
-            if missed >= MISSED and expires and now > modified + (expires - modified) * OVERDUE:
-                self.editor.remove_contact(aor, contact, now, now * 1_000)
+            if missed >= MISSED and is_overdue and not contact.endswith(WAKES):  # an app sleeps
+                self.editor.remove_contact(aor, contact, now, now * 1_000, received)
                 return True
             if not get_u16(payload, at + AT_SILENT):
-                self.editor.mark_silent(aor, contact, True, now * 1_000)
+                self.editor.mark_silent(aor, contact, True, now * 1_000, received)
         return False
 
     def options(self, contact: bytes, socket: bytes, number: int, call_id: bytes) -> bytes:
@@ -241,6 +247,7 @@ class NatPings:
                 continue
             found = self.silent.pop(number, None) or self.silent_before.pop(number, None)
             if found is not None:
+                aor, contact, received = found
                 with suppress(ShmError):  # its next answer says so again
-                    self.editor.mark_silent(*found, False, wall_ms)
+                    self.editor.mark_silent(aor, contact, False, wall_ms, received)
         return others

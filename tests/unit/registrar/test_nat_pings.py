@@ -11,6 +11,7 @@ from proxy.registrar.binding import Binding
 from proxy.registrar.layout import BEHIND_NAT
 from proxy.registrar.lookup import lookup
 from proxy.registrar.nat_pings import NatPings, Ping, pong_of
+from proxy.registrar.push import PushRules
 from proxy.shm.cluster_page import ClusterPage
 from proxy.sip.address import Address, address_by
 from proxy.sip.message import parse
@@ -74,6 +75,38 @@ def test_one_phone_of_a_user_answers_and_the_other_is_gone(registrar):
         registrar.register(line, call_id=b"c%d" % number)
     Round(registrar).play(5 * INTERVAL, answering=b"203.0.113.2")
     assert [phone.q for phone in lookup(registrar.table, AOR, "", NOW)] == [1000, -1, -1]
+
+
+def test_a_dead_way_to_a_contact_does_not_take_the_living_one_along(registrar):
+    """A phone has restarted, and its NAT has given it another address."""
+    registrar.use(match_call_id=True)
+    for host, seconds in ((b"203.0.113.1", 7_000), (b"2001:db8::2", 7_200)):
+        registrar.source = Address.parse(host, 40_000)
+        registrar.register(CONTACT, b"Expires: %d" % seconds, call_id=b"c%d" % seconds)
+    clock, living = Round(registrar), registrar.bindings()[1]
+    clock.play(6 * INTERVAL, answering=registrar.source.host)
+    assert [each.silent for each in registrar.bindings()] == [True, False]
+    clock.now_ms = (NOW + 6_800) * 1_000
+    clock.play(6 * INTERVAL, answering=registrar.source.host)
+    assert registrar.bindings() == [living]
+
+
+def test_an_app_that_sleeps_is_woken_for_as_long_as_it_was_told(registrar):
+    registrar.use(push=PushRules((b"fcm",), 604_800))
+    registrar.register(CONTACT.replace(b";ob", b";pn-provider=fcm;pn-prid=1"), b"Expires: 604800")
+    clock = Round(registrar)
+    clock.now_ms += 600_000 * 1_000
+    clock.play(5 * INTERVAL, answering=False)
+    assert [each.silent for each in registrar.bindings()] == [True]
+
+
+@pytest.mark.parametrize("received", [b"nat.example:5060", b"203.0.113.1:" + b"9" * 11])
+def test_a_row_that_names_no_address_costs_no_other_phone_its_ping(registrar, received):
+    binding = Binding(b"sip:door@192.168.1.9")
+    binding.received, binding.socket, binding.flags = received, LISTENER, BEHIND_NAT
+    registrar.editor.add(AOR, binding, NOW, NOW * 1_000)
+    registrar.register(CONTACT)
+    assert len(Round(registrar).play(2 * INTERVAL)) == 1
 
 
 def test_a_permanent_contact_is_called_last_and_stays(registrar):
