@@ -42,10 +42,12 @@ _CORRELATION: Final = 17
 _LOGIN: Final = re.compile(
     rb"(\n[ \t]*(?:proxy-)?auth(?:orization|entication-info)[ \t]*:)[^\n]*(?:\n[ \t][^\n]*)*"
 )
+_TOKEN: Final = re.compile(rb"(;pn-(?:prid|tok)=)[^;>\s]+", re.IGNORECASE)  # of a push
 
 
 def without_logins(data: bytes) -> bytes:
-    """The message without what would let somebody guess a password, folds included."""
+    """The message without what would let somebody guess a password, or wake a phone."""
+    data = _TOKEN.sub(rb"\1left-out", data)
     lines = b"\n" + data.lower()
     if b"auth" not in lines:
         return data

@@ -46,6 +46,11 @@ def test_no_password_leaves(lines):
     assert shown.endswith(b" left out\r\nVia: here\r\n\r\n")
 
 
+def test_no_token_leaves_that_wakes_a_phone():
+    form = b"REGISTER sip:a SIP/2.0\r\nm: <sip:a@h;pn-prid=%b;ob>, <sip:b@h;PN-Tok=%b>\r\n\r\n"
+    assert without_logins(form % (b"AA:remote&BB:voip", b"c%3AA")) == form % ((b"left-out",) * 2)
+
+
 def test_questions_for_a_password_are_shown():
     asked = b'SIP/2.0 401 Unauthorized\r\nWWW-Authenticate: Digest nonce="1"\r\n\r\nauthor'
     assert without_logins(asked) == asked
