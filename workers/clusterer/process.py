@@ -285,8 +285,8 @@ class ClustererProcess:
                 self.bus.send(node, channel, frame)
 
     def wake(self) -> None:
-        """There is something to do for the clusters."""
-        self.due = 0
+        """There is something to do for the clusters; a new one gets its tags before any frame."""
+        self.due = self.tags_at = 0
 
     def report_soon(self) -> None:
         """An operator waits for what the status page is going to say."""

@@ -326,9 +326,7 @@ def test_how_a_clusterer_with_keys_begins(of_database, world, child, lines, tmp_
     """With the nodes of its file less those that were removed, or with a question for them."""
     keys = {"insecure": False, "key_file": tmp_path / "key", "peer_keys": {2: "x" * 40}}
     generate(keys["key_file"])
-    given = {**keys, "tags": {}, "from_database": of_database}
-    cluster = child.config.cluster.model_copy(update=given)
-    child.config = child.config.model_copy(update={"cluster": cluster})
+    with_cluster(child, **keys, tags={}, from_database=of_database)
     memory = recall(child, WALL)
     memory.standing = [("remove_node", {"cluster": CLUSTER, "node": 2})]
     memory.write(), child.tables.cluster.set_incarnation(memory.epoch)
@@ -343,3 +341,31 @@ def test_how_a_clusterer_with_keys_begins(of_database, world, child, lines, tmp_
         assert process.poll_timeout() > 0
         news()
         assert process.poll_timeout() == 0
+
+
+def with_cluster(child: Child, **given: object) -> None:
+    cluster = child.config.cluster.model_copy(update=given)
+    child.config = child.config.model_copy(update={"cluster": cluster})
+
+
+def nodes_in_the_database(child: Child, *nodes: int) -> None:
+    """A clusterer before this one has read them."""
+    with_cluster(child, from_database=True)
+    memory = recall(child, WALL)
+    memory.nodes = [
+        [f"{n}", f"{CLUSTER}", f"{n}", f"bin:127.0.0.{n}:5555", "1", "3", "50", None, None, None]
+        for n in nodes
+    ]
+    memory.write()
+
+
+def test_a_tag_outlives_a_clusterer_whose_nodes_are_in_the_database(world, child):
+    nodes_in_the_database(child, 2, 7)
+    page, epoch = child.tables.cluster, WALL << 16 | 7
+    page.set_tag(b"vip", epoch, True)
+    process = ClustererProcess(child)
+    process.attend(())
+    world.join(process.clusters[CLUSTER])
+    world.now, world.inbox = 1, [ANSWER]
+    process.attend(())
+    assert (page.epoch(b"vip"), page.acts(b"vip")) == (epoch, True)
