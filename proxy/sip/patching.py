@@ -334,6 +334,8 @@ def forwarded_response(
     index = response.first_of(VIA)
     end = response.value_end[index]
     after = skip_lws(p, response.via_at[13], end)
+    while after < end and p[after] == ord(";"):  # one too many, which is no part of the value
+        after = skip_lws(p, after + 1, end)
     cuts = _cuts
     cuts.clear()
     if after < end:  # the comma

@@ -176,11 +176,11 @@ def test_bytes_after_the_body_are_not_passed_on():
     assert forwarded_request(request, b"sip:x", OURS, b"SIP/2.0/UDP h", 69).endswith(SDP)
 
 
-def test_forwarded_response_loses_its_first_via():
-    made = forwarded_response(parse(RESPONSE))
-    assert made == RESPONSE.replace(OURS, b"")
-    joined = RESPONSE.replace(b"ours\r\nVia: ", b"ours , ")
-    assert parse(forwarded_response(parse(joined))).headers(h.VIA) == parse(made).headers(h.VIA)
+@pytest.mark.parametrize("too_many", [b"", b";", b" ; ;"])
+@pytest.mark.parametrize("between", [b"\r\nVia: ", b",", b" , "])
+def test_forwarded_response_loses_its_first_via(too_many, between):
+    came = b"\r\n" + RESPONSE.replace(b"ours\r\nVia: ", b"ours" + too_many + between)
+    assert forwarded_response(parse(came)) == RESPONSE.replace(OURS, b"")
 
 
 def test_forwarded_response_edits():
