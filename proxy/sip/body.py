@@ -7,7 +7,7 @@ from typing import Final
 
 from proxy.sip.message import Message, parse
 
-_LENGTH: Final = re.compile(rb"(?im)^(content-length|l)[ \t]*:[^\r\n]*")
+_LENGTH: Final = re.compile(rb"(?im)^(content-length|l)[ \t]*:[^\r\n]*(?:\r?\n[ \t][^\r\n]*)*")
 _TYPE: Final = re.compile(rb"(?im)^(content-type|c)[ \t]*:[^\r\n]*(?:\r?\n[ \t][^\r\n]*)*")
 
 

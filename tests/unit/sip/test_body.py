@@ -28,6 +28,7 @@ HEAD = [
         (["l : 3", "c: a/b;", " c=d", "X: l: 3"], "e/f", ["l: 5", "c: e/f", "X: l: 3"]),
         (["c: a/b;", " c=d"], "", ["c: a/b;", " c=d", "Content-Length: 5"]),
         ([], "e/f", ["Content-Length: 5", "Content-Type: e/f"]),
+        (["Content-Length:", "\t3", "X: 1"], "", ["Content-Length: 5", "X: 1"]),
     ],
 )
 def test_lines_keep_their_places(lines, kind, made):
