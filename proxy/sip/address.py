@@ -155,7 +155,7 @@ def address_reached(reach: bytes) -> Address | None:
     try:
         address = address_of(host, int(port))
         return address_by(address, TRANSPORTS.index(transport), int(flow or b"0", 16))
-    except ValueError:
+    except (ValueError, OverflowError, struct.error):  # no number, or one that does not fit
         return None
 
 

@@ -131,6 +131,9 @@ def test_where_somebody_is_reached_says_it_all(host, transport, flow):
         b"h:5060;transport=tcp",
         b"192.0.2.1;transport=tcp",
         b"192.0.2.1:5060;transport=tcp;flow=x",
+        b"192.0.2.1:5060;transport=tcp;flow=-1",
+        b"192.0.2.1:5060;transport=tcp;flow=10000000000000000",
+        b"192.0.2.1:4294967296;transport=tcp",
     ],
 )
 def test_what_names_no_way_to_anybody(reach):
