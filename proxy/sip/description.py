@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass, field
 from typing import Final
 
+from proxy.errors import BadMessage
 from proxy.sip.body import with_body
 from proxy.sip.header_ids import CONTENT_TYPE
 from proxy.sip.headers import find_param
@@ -130,7 +131,10 @@ def _span(message: Message) -> tuple[int, int]:
     if start == end or kind == SDP or (not kind and message.data.startswith(BEGINS, start, end)):
         return start, end
     if kind.startswith(b"multipart/"):
-        boundary = find_param(params, b"boundary")
+        try:
+            boundary = find_param(params, b"boundary")
+        except BadMessage:  # a proxy passes on a body that it cannot read (RFC 3261 §16.3)
+            boundary = None
         if boundary:
             return _part(message.data, start, end, b"--" + boundary)
     return start, start

@@ -61,6 +61,7 @@ def test_a_description_is_replaced_where_it_stands(kind, frame, length):
         (b"", b"hello"),
         (b"multipart/mixed", MIXED % SDP),
         (b"multipart/mixed;boundary=y", MIXED % SDP),
+        (b'multipart/mixed;boundary="x1', MIXED % SDP),
         (b"multipart/mixed;boundary=x1", b"--x1\r\nContent-Type: application/sdp\r\n\r\nv=0"),
         (b"multipart/mixed;boundary=x1", MIXED.replace(b"sdp", b"sdpx") % SDP),
         (b"application/sdp", b""),
