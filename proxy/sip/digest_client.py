@@ -127,12 +127,11 @@ class Login:
 
 def parse(value: bytes) -> dict[bytes, bytes]:
     """The parameters of a Digest challenge; none for another scheme."""
-    scheme, _, rest = value.partition(b" ")
-    if scheme.lower() != b"digest":
+    if value[:7].lower() not in (b"digest ", b"digest\t"):
         return {}
     return {
         found[1].lower(): _ESCAPED.sub(rb"\1", found[2]) if found[3] is None else found[3]
-        for found in _PARAM.finditer(rest)
+        for found in _PARAM.finditer(value[7:])
     }
 
 

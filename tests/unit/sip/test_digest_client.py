@@ -111,8 +111,8 @@ def test_without_qop_it_is_the_old_form():
     assert answer('Digest realm="r", nonce="n", algorithm=MD5-sess')[b"cnonce"] == CNONCE
 
 
-def test_words_are_the_same_in_capitals():
-    assert answer('DIGEST realm="r", Nonce="n", QOP="auth-int, AUTH"')[b"qop"] == b"auth"
+def test_words_are_the_same_in_capitals_and_a_tab_is_white_space():
+    assert answer('DIGEST\trealm="r", Nonce="n", QOP="auth-int, AUTH"')[b"qop"] == b"auth"
 
 
 def test_nothing_is_said_to_what_we_do_not_know():
