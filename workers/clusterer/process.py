@@ -133,13 +133,13 @@ class ClustererProcess:
     def prepare(self, child: Child) -> Commit:
         """Take the nodes and keys of another revision; the Commit lets them hold."""
         cluster = child.config.cluster
-        nodes = self.topology.nodes if cluster.from_database else configured(child.config)
+        nodes = None if cluster.from_database else configured(child.config)
 
         def commit() -> None:
             self.topology.keys = dict(cluster.peer_keys)
-            if not cluster.from_database:
+            if nodes is not None:
                 self.orders.read_anew()
-            self.topology.set_nodes(nodes)
+            self.topology.set_nodes(self.topology.nodes if nodes is None else nodes)
 
         return commit
 

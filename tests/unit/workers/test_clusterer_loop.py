@@ -369,3 +369,12 @@ def test_a_tag_outlives_a_clusterer_whose_nodes_are_in_the_database(world, child
     world.now, world.inbox = 1, [ANSWER]
     process.attend(())
     assert (page.epoch(b"vip"), page.acts(b"vip")) == (epoch, True)
+
+
+def test_a_reload_leaves_the_nodes_that_the_database_names_meanwhile(world, child):
+    nodes_in_the_database(child, 2, 7)
+    process = ClustererProcess(child)
+    commit = child.prepare(child)
+    process.attend(())
+    commit()
+    assert [*process.clusters[CLUSTER].links] == [2]
