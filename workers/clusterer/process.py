@@ -291,6 +291,7 @@ class ClustererProcess:
     def report_soon(self) -> None:
         """An operator waits for what the status page is going to say."""
         self.report_at = -IDLE_MS
+        self.due = self.counts_at = 0  # the counts see each order, also one that is soon undone
 
     def activate(self, cluster: Cluster, tag: str) -> None:
         """Make this node the one that acts for a tag."""

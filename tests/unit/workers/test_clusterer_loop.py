@@ -15,6 +15,7 @@ import orjson
 import pytest
 
 from proxy.cluster.cluster import Cluster
+from proxy.cluster.counts import PROFILE
 from proxy.cluster.frames import Frame, decode, encode
 from proxy.cluster.messages import FrameKind
 from proxy.limits.algorithms import TAILDROP
@@ -22,6 +23,8 @@ from proxy.limits.counters import CLUSTER_BAD_FRAMES
 from proxy.registrar import binding
 from proxy.registrar.edit import Editor
 from proxy.shm.changes import READERS
+from proxy.shm.dialog_table import DialogTable
+from proxy.shm.profile_table import ProfileTable
 from proxy.shm.table_ids import LOCATION, READER_STORAGE
 from proxy.storage.kinds import Kind, StorageQuery, decode_question
 from proxy.versions.hlc import HybridClock
@@ -37,14 +40,20 @@ from workers.clusterer.process import ClustererProcess
 from workers.clusterer.saved_state import recall
 from workers.internal_messages import CLUSTERER, InternalMessage
 from workers.mailbox import Mailbox
+from workers.settings.contents import COUNTS
 from workers.settings.registrar_rules import rules_of
 from workers.settings.sections import Config
+from workers.settings.storage import DialogSettings
 from workers.wakeups import Readers
 
 WALL = 1_700_000_000_000
 MANY = range(2, 30)
 CLUSTER = 0x309
-ACTIVATE = {"number": 5, "name": "activate", "arguments": {"tag": "vip"}}
+
+
+def order_of(name: str, **arguments: object) -> bytes:
+    order = {"number": 5, "name": name, "arguments": arguments}
+    return bytes((InternalMessage.ORDER,)) + orjson.dumps(order)
 
 
 @pytest.fixture
@@ -284,7 +293,7 @@ def test_when_a_clusterer_does_what(world, child, lines):
             one.version, one.origin = (WALL + world.now) << 16, 2
             world.store.commit(LOCATION, b"%d@example.org" % user, binding.encode([one]), "edge")
 
-    order = bytes((InternalMessage.ORDER,)) + orjson.dumps(ACTIVATE)
+    order = order_of("activate", tag="vip")
     world.steps.extend(
         (
             (0, "an event waits for node 2", lambda: child.clusterer.put(EVENT)),
@@ -378,3 +387,21 @@ def test_a_reload_leaves_the_nodes_that_the_database_names_meanwhile(world, chil
     process.attend(())
     commit()
     assert [*process.clusters[CLUSTER].links] == [2]
+
+
+def test_profiles_that_are_switched_off_and_at_once_on_are_told_again(world, child):
+    child.config = child.config.model_copy(update={"dialog": DialogSettings(enabled=True)})
+    with_cluster(child, contents=("profiles",))
+    child.tables.dialogs = DialogTable.create(str(child.config.node.runtime_dir / "calls"), 64)
+    child.tables.profiles = ProfileTable.create(None, 16, 16)
+    assert child.tables.profiles.join(b"trunk\0a", bytes(16), 7, 0, 1)
+    process = ClustererProcess(child)
+    world.join(process.clusters[CLUSTER])
+    process.attend(())
+    for status in (False, True):
+        arguments = {"cluster": CLUSTER, "capability": COUNTS[PROFILE], "status": status}
+        child.clusterer.put(order_of("set_cap_status", **arguments))
+        process.attend(())
+    world.now = 1_000
+    process.attend(())
+    assert process.clusters[CLUSTER].counts.own == {(PROFILE, b"trunk\0a"): 1}
