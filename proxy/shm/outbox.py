@@ -12,6 +12,7 @@ accepted is lost, and the numbers say how many are.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 from typing import Final, NamedTuple, Self
 
 from proxy.shm import layout
@@ -19,6 +20,7 @@ from proxy.shm.event_file import EventFile
 from proxy.shm.event_ring import EventRing, bucket_of
 
 ID_BYTES: Final = 32
+_LAST_AT: Final = layout.OWN_WORDS + 16  # the ring's own word
 _ACCEPTED_AT: Final = layout.OWN_WORDS + 24
 _TIME_AT: Final = layout.OWN_WORDS + 32
 _NEWEST_AT: Final = layout.OWN_WORDS + 40
@@ -111,6 +113,10 @@ class Outbox(EventFile):
             else:
                 found.append(event)
         return found
+
+    def newest(self) -> list[Waiting]:
+        """The newest event; none while another is just being added."""
+        return [event for _, event in islice(self._events(self.ring.arena.u64(_LAST_AT)), 1)]
 
     def _events(self, position: int) -> Iterator[tuple[int, Waiting]]:
         """The events from there on; none any more as soon as the writer has overtaken."""

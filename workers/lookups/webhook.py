@@ -35,7 +35,7 @@ LONGEST_S: Final = 60.0
 ANSWER_S: Final = 10.0  # that the web server may take
 BATCH_BYTES: Final = 1 << 20
 AT_FAULT: Final = {400, 413, 422}  # by these it says that something is wrong with an event
-OTHERS: Final = 10  # events that are tried when one is refused
+OTHERS: Final = 9  # events behind a refused one that are tried, before the newest is
 
 
 class Webhook:
@@ -48,6 +48,7 @@ class Webhook:
         self.outbox: Outbox | None = None
         self.inode = 0
         self.most = child.config.webhook.batch  # events at a time
+        self.taken: list[Waiting] = []  # out of its turn: it may vouch for the server again
         self.pause_s = 0.0
         self.again_at = 0.0
 
@@ -127,8 +128,10 @@ class Webhook:
     async def is_to_blame(self, session: ClientSession, refused: list[Waiting]) -> bool:
         """Whether others are taken, and this event is not: then it is not the server's state."""
         assert self.outbox is not None
-        for other in self.outbox.waiting(OTHERS + 1)[1:]:
-            if 200 <= await self.send(session, [other]) < 300:
+        others = (*self.taken, *self.outbox.waiting(OTHERS + 1), *self.outbox.newest())
+        for other in dict.fromkeys(others):
+            if other.number > refused[0].number and 200 <= await self.send(session, [other]) < 300:
+                self.taken = [other]
                 return await self.send(session, refused) in AT_FAULT
         return False
 

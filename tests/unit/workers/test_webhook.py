@@ -102,6 +102,20 @@ def test_one_event_that_is_refused_stops_no_other(child, outbox, receiver, send,
     assert any(f"event refused by the webhook id={41:032x} code={status}" in each for each in lines)
 
 
+def test_nor_do_many_in_a_row(child, outbox, receiver, send):
+    def answer(events: list[dict[str, Any]]) -> int:
+        if receiver.taken:  # from now on the newest is no better
+            add(outbox, range(99, 100), b'{"type":"expired"}')
+        return 422 if any(each["type"] == "expired" for each in events) else 200
+
+    add(outbox, range(1, 16), b'{"type":"expired"}')
+    add(outbox, range(16, 17))
+    receiver.answer = answer
+    send(24)
+    assert (outbox.accepted, {*receiver.taken}) == (16, {16})
+    assert counted(child, WEBHOOK_DROPPED) == 15, "the last waits for proof that others are taken"
+
+
 def test_an_event_that_was_refused_in_a_bad_moment_is_sent_again(child, outbox, receiver, send):
     add(outbox, range(1, 3))
     receiver.answer = lambda _: 400 if len(receiver.asked) < 3 else 200
