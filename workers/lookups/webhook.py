@@ -113,7 +113,7 @@ class Webhook:
 
     def next_batch(self, outbox: Outbox) -> list[Waiting]:
         """The next events that go together; those that were overwritten are counted."""
-        events = outbox.waiting(self.most)
+        events = outbox.waiting(min(self.most, self.child.config.webhook.batch))
         if events and (lost := events[0].number - outbox.accepted - 1):
             outbox.accepted += lost
             self.counters.add(WEBHOOK_DROPPED, lost)

@@ -205,6 +205,14 @@ def test_a_batch_is_no_larger_than_a_web_server_takes(child):
     assert [each.number for each in batch] == list(range(1, (1 << 20) // 50_011 + 1))
 
 
+def test_a_smaller_batch_holds_from_the_reload_on(child, outbox):
+    """The larger ones may be why the web server fails."""
+    add(outbox, range(9))
+    sender = Webhook(child)
+    child.config = child.config.model_copy(update={"webhook": WebhookSettings(batch=4)})
+    assert [each.number for each in sender.next_batch(outbox)] == [1, 2, 3, 4]
+
+
 def test_the_same_events_have_the_same_id_whenever_they_are_sent():
     first, again = (headers_of(b"{}", "", now) for now in (1, 2))
     assert again == {**first, "webhook-timestamp": "2"}
