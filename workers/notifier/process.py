@@ -66,7 +66,7 @@ class Lamps:
         self._is_whole = False  # what it knows of calls
         self._look_at = 0.0
         self._names: tuple[object, ...] = ()  # of our domains
-        self._tags = 0
+        self._tags = 0 if self._cluster is None else self._cluster.tag_changes()
         self._alive: set[int] = set()
         self._is_late = not child.beaten_at  # calls may have ended before this node had them
         self._head = -1  # of the change ring, when looked at last
@@ -128,7 +128,7 @@ class Lamps:
             self._notifier = None
         elif self._notifier is not None and (tags != self._tags or self._alive - alive):
             self._notifier.doubt(now, tags != self._tags)
-            self._is_late |= tags != self._tags
+        self._is_late |= tags != self._tags
         if alive - self._alive:
             self._greedy = None
         self._names, self._alive, self._tags = names, alive, tags

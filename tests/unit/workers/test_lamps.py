@@ -242,3 +242,16 @@ def test_who_does_not_act_tells_nobody_until_it_does(child):
     assert len(office.told(61)[InternalMessage.NOTIFY]) == 1, "also of what was told long ago"
     page.set_horizon(77, 88, 5)
     assert office.lamps._horizon(99) == (7, 99, 0, 77), "what has run out goes at once"
+
+
+@pytest.mark.parametrize("takes_over", [False, True])
+def test_calls_that_were_taken_over_while_nobody_watched_are_asked_too(takes_over, child):
+    child.tables.cluster = page = ClusterPage.create(None, 7, ("vip",))
+    page.set_tag(b"vip", 1 << 16 | 7, active=False)
+    child.beaten_at = 1.0
+    office = Office(child)
+    office.ring()
+    if takes_over:
+        page.set_tag(b"vip", 2 << 16 | 7, active=True)
+    office.told(), office.watch()
+    assert office.told().get(InternalMessage.ASK, []) == [office.call.key] * takes_over
