@@ -20,6 +20,7 @@ SHARED: Final = bytes((InternalMessage.ROWS,))
 EVERYBODY: Final = 0
 EVENT: Final = bytes((InternalMessage.EVENT,))
 WAITING: Final = 10_000
+AT_A_TIME: Final = 100  # of those: a socket drops what its queue does not hold (bus.py)
 
 
 class RowMessenger:
@@ -59,6 +60,7 @@ class EventMessenger:
     def __init__(self, topology: Topology) -> None:
         self._topology = topology
         self._waiting: deque[bytes] = deque(maxlen=WAITING)
+        self.is_behind = False  # more could be sent than was
         self._counters = topology.child.tables.slots.counters(topology.child.slot)
         topology.listeners.append(self._listen)
 
@@ -77,13 +79,14 @@ class EventMessenger:
         if len(self._waiting) == WAITING:
             self._counters.add(EVENTS_LOST)
         self._waiting.append(message[1:])
-        self.tick()
+        self.tick(1)
         return True
 
-    def tick(self) -> None:
-        """Send what waits, if somebody is in reach."""
+    def tick(self, most: int = AT_A_TIME) -> None:
+        """Send the oldest that wait, if somebody is in reach."""
         others = ways(self._topology.clusters.values())
-        while self._waiting and others:
+        self.is_behind = len(others) > 0 and len(self._waiting) > most
+        for _ in range(min(most, len(self._waiting)) if others else 0):
             body = self._waiting.popleft()
             for cluster, link in others:
                 cluster.wire.send(link, FrameKind.EVENT, 0, body)

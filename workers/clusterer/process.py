@@ -241,6 +241,7 @@ class ClustererProcess:
             self.moved == self.reported
             and not self.child.config.cluster.from_database
             and not self.bus.is_failing
+            and not self.events.is_behind
             and all(each.is_calm and not each.wire.events for each in self.clusters.values())
         )
 

@@ -17,6 +17,7 @@ from proxy.cluster.frames import Frame, decode, encode
 from proxy.cluster.link import LinkState
 from proxy.cluster.messages import Beat, CountsTold, FrameKind, Hello
 from proxy.cluster.settings import secret_mark
+from proxy.cluster.wire import DATA
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.decoded import encode as encode_dialog
 from proxy.dialog.profiles import GATEWAY, place_of
@@ -36,6 +37,7 @@ from proxy.shm.table_ids import DESTINATIONS, DIALOGS, LOCATION, SCRIPTS
 from proxy.versions.hlc import HybridClock
 from tests.unit.workers.test_gateways import SETS
 from workers.clusterer import messengers, saved_state
+from workers.clusterer.bus import QUEUED
 from workers.clusterer.nodes import configured
 from workers.clusterer.operator_commands import ANSWERS, OperatorCommands
 from workers.clusterer.places import GatewayPlaces
@@ -161,6 +163,22 @@ def test_events_wait_for_somebody_who_hears_them(clusterer, child, monkeypatch):
     heard = Frame(FrameKind.EVENT, 1, 2, 7, 5, 1, b"event")
     clusterer.topology.clusters[1].step(encode(heard), 0, WALL)
     assert child.tables.events.pop(9) == [(0, b"", 0, b"event")]
+
+
+def test_many_events_that_waited_leave_no_faster_than_a_socket_takes_them(clusterer):
+    events, told = clusterer.events, []
+    clusterer.reach()
+    for number in range(500):
+        events.send(b"%c%03d" % (InternalMessage.EVENT, number))
+    assert not events.is_behind, "nobody would hear them"
+    clusterer.reach(3)
+    events.send(b"%c500" % InternalMessage.EVENT)
+    while sent := clusterer.sent(FrameKind.EVENT):
+        told += [int(body) for _, body in sent]
+        assert len(sent) < QUEUED[DATA] / 2, "changes need room too"
+        assert events.is_behind == (len(told) < 501)
+        events.tick()
+    assert told == [*range(501)]
 
 
 def test_what_is_no_order_is_for_the_workers_of_other_nodes(clusterer):

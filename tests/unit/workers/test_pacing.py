@@ -74,12 +74,20 @@ def test_what_comes_while_it_falls_asleep_waits_for_the_next_look_alone(monkeypa
     assert ClustererProcess._fall_asleep(process), "as long as the database names no nodes"
 
 
-@pytest.mark.parametrize(("failing", "of_database"), [(False, False), (True, False), (False, True)])
-def test_it_looks_often_at_what_cannot_wake_it(failing, of_database):
-    config = SimpleNamespace(cluster=SimpleNamespace(from_database=of_database))
-    bus, child = SimpleNamespace(is_failing=failing), SimpleNamespace(config=config)
-    process: Any = SimpleNamespace(moved=5, reported=5, child=child, bus=bus, clusters={})
-    assert ClustererProcess.is_calm.fget(process) == (not failing and not of_database)
+@pytest.mark.parametrize("why", ["", "database", "bus", "history", "cluster", "log", "records"])
+def test_it_looks_often_at_what_cannot_wake_it(why):
+    config = SimpleNamespace(cluster=SimpleNamespace(from_database=why == "database"))
+    calm = SimpleNamespace(is_calm=True, wire=SimpleNamespace(events=[]))
+    wire = SimpleNamespace(events=["node up"] * (why == "log"))
+    process: Any = SimpleNamespace(
+        moved=5 + (why == "records"),
+        reported=5,
+        child=SimpleNamespace(config=config),
+        bus=SimpleNamespace(is_failing=why == "bus"),
+        events=SimpleNamespace(is_behind=why == "history"),
+        clusters={1: calm, 2: SimpleNamespace(is_calm=why != "cluster", wire=wire)},
+    )
+    assert ClustererProcess.is_calm.fget(process) == (not why)
 
 
 @pytest.mark.parametrize(("waiting", "taken"), [(0, 0), (20, 20), (999, 32)])
