@@ -117,6 +117,7 @@ class Survey:
         self._cursor = 0
         self._counted: Counter[bytes] = Counter()
         self._is_known = False
+        self._lacks = False  # a call that could not be given its place in this round
 
     def tick(self, names: frozenset[bytes], gone: frozenset[int], now: float) -> bool:
         """Go on, if there is reason to; whether all calls have been looked at."""
@@ -138,13 +139,17 @@ class Survey:
         if self._cursor == 0:
             self.left, self._counted = self._counted, Counter()
             self._is_known = True
-            is_needed = gone or now - self._began_at < self.UPGRADED_S
+            is_needed = gone or self._lacks or now - self._began_at < self.UPGRADED_S
+            self._lacks = False
             self._next_at = now + self.AGAIN_S if is_needed else float("inf")
         return self._is_known
 
     def _look(self, key: bytes, did: bytes, dialog_hash: int) -> None:
         node = get_u16(did, NODE_IN_DID)
         if node == self._node:
-            self._members.join(PLACES + key, did, dialog_hash, 0, int(time.time()), True)
+            try:
+                self._members.join(PLACES + key, did, dialog_hash, 0, int(time.time()), True)
+            except ShmError:  # the table is full, or somebody has the lock
+                self._lacks = True
         elif node in self._about[1]:
             self._counted[key[len(ON_A_GATEWAY) :]] += 1

@@ -6,6 +6,7 @@ import re
 import time
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -27,6 +28,7 @@ from proxy.limits import counters as ids
 from proxy.limits.counters import EVENTS_LOST
 from proxy.script_tables.record import FOR_EVER, Record
 from proxy.script_tables.record import encode as encode_record
+from proxy.shm import layout
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.gateway_table import FULL, RESIZED, GatewayTable
 from proxy.shm.history import Event, EventKind
@@ -36,11 +38,12 @@ from proxy.shm.script_records import ScriptRecords
 from proxy.shm.table_ids import DESTINATIONS, DIALOGS, LOCATION, SCRIPTS
 from proxy.versions.hlc import HybridClock
 from tests.unit.workers.test_gateways import SETS
+from tests.unit.workers.test_gateways import did as call_of
 from workers.clusterer import messengers, saved_state
 from workers.clusterer.bus import QUEUED
 from workers.clusterer.nodes import configured
 from workers.clusterer.operator_commands import ANSWERS, OperatorCommands
-from workers.clusterer.places import GatewayPlaces
+from workers.clusterer.places import GatewayPlaces, Survey
 from workers.clusterer.process import ClustererProcess
 from workers.clusterer.replicated import dialog_adapter, open_store, script_adapter
 from workers.clusterer.report import SETTLING_MS, WARN_AGAIN_MS, ClusterReport
@@ -485,6 +488,31 @@ def test_the_first_gateway_can_be_resized_and_want_places_like_any(child):
         gateways.put(row, RESIZED, 1 + 20)
         gateways.add(row, FULL, 3)
     assert [(each.limit, each.wanted) for each in found] == [(30, 0), (20, 3), (20, 3)]
+
+
+@pytest.mark.parametrize("is_full", [True, False])
+def test_a_call_that_cannot_be_given_its_place_now_gets_it_later(is_full):
+    members, north = ProfileTable.create(None, 16, 2), frozenset({b"north"})
+    survey, place, placed = Survey(members, 7), place_of(b"north"), []
+    survey.tick(frozenset(), frozenset(), 0.0)
+    assert members.join(GATEWAY + b"\0north", call_of(1), 7, 0, 1)
+    if is_full:
+        for number in range(2, members.members + 1):
+            members.join(b"other\0", call_of(number), 7, 0, 1)
+        mend = partial(members.leave, b"other\0", call_of(2), 1)
+    else:
+        stripe_at = layout.HEADER_BYTES + (members.hash_of(place) & 255) * layout.LINE
+        members.arena.lock(stripe_at)
+        mend = partial(members.arena.unlock, stripe_at)
+    for now, then in (
+        (90.0, mend),
+        (95.0, partial(members.leave, place, call_of(1), 1)),
+        (999.0, int),
+    ):
+        assert survey.tick(north, frozenset(), now)
+        placed.append(members.size(place, 1))
+        then()
+    assert placed == [0, 1, 0], "and then nobody looks any more"
 
 
 @pytest.mark.parametrize("by_another_node", [False, True])
