@@ -21,6 +21,7 @@ from proxy.sip.address import address_by, address_from, address_of
 from proxy.sip.scanner import call_id_hash
 from tests.unit.streams.loop_harness import again, harness
 from workers.streams.connection import CLOSED, Connection, Owner
+from workers.streams.socket_calls import events_of
 
 REQUEST = (
     b"OPTIONS sip:example.com SIP/2.0\r\nVia: SIP/2.0/TCP 192.0.2.9;branch=z9hG4bK%d\r\n"
@@ -333,6 +334,13 @@ def test_a_balancer_says_whose_connection_it_is() -> None:
         assert liar.recv(10) == b""
 
 
+def test_what_comes_with_a_greeting_is_answered_in_the_same_turn() -> None:
+    with harness(proxies=("127.0.0.0/8",)) as server, server.call() as balancer:
+        balancer.sendall(b"PROXY UNKNOWN\r\n\r\n\r\n")
+        server.loop.tick(events_of(server.loop.poll_fd, 5.0))
+        assert balancer.recv(9) == b"\r\n"
+
+
 def test_a_source_behind_balancers_has_no_more_connections_than_any() -> None:
     with harness(proxies=("127.0.0.0/8",), per_source=2) as server, ExitStack() as stack:
         for port in (1, 2, 3):
@@ -561,6 +569,22 @@ def test_who_will_never_answer_gives_requests_back_at_once() -> None:
         server.send(source, RINGING % (1, 1))
         server.turns()
         assert not server.loop.connections, "nor does it read"
+
+
+@pytest.mark.parametrize("notices", ["reading", "writing"])
+def test_a_connection_that_is_reset_waits_for_no_answers(notices: str) -> None:
+    with harness() as server, server.call() as phone:
+        phone.sendall(REQUEST % (1, 1))
+        server.turns(2)
+        phone.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        phone.close()
+        events = events_of(server.loop.poll_fd, 5.0)
+        if notices == "writing":
+            events = []
+            server.send(again(server.workers.messages[0][0]), REQUEST % (2, 2))
+        server.loop.tick(events)
+        assert not server.loop.connections
+        assert server.workers.unsent == [REQUEST % (2, 2)] * (notices == "writing")
 
 
 def test_who_has_closed_its_half_and_then_the_rest_is_not_waited_for() -> None:

@@ -22,6 +22,7 @@ from tests.unit.streams.pki import certificate
 from tests.unit.streams.test_event_loop import ANSWER, REQUEST
 from workers.settings.certificates import CertificateError, Certificates
 from workers.settings.streams import CertificatePair, TlsSettings
+from workers.streams.connection import Connection, Owner
 from workers.streams.greeting import Greeter
 from workers.streams.tls import TlsLayer
 
@@ -159,10 +160,12 @@ def test_no_tls_is_counted_and_closed(settings: TlsSettings) -> None:
         assert refused.reason == "SSLV3_ALERT_HANDSHAKE_FAILURE", "who speaks TLS hears why"
 
 
-def greeted(context: ssl.SSLContext | None) -> tuple[TlsLayer, TlsLayer]:
+def greeted(
+    context: ssl.SSLContext | None, theirs: ssl.SSLContext | None = None
+) -> tuple[TlsLayer, TlsLayer]:
     """A server and a phone that have shaken hands."""
     assert context is not None
-    server, phone = TlsLayer(context, True), TlsLayer(client(), False)
+    server, phone = TlsLayer(context, True), TlsLayer(theirs or client(), False)
     heard: bytes | None = b""
     for _ in range(2):
         phone.shake_hands(heard)
@@ -185,6 +188,20 @@ def test_what_a_handshake_says_is_kept_until_it_is_sent(settings: TlsSettings) -
     assert server.said
 
 
+def test_what_tls_answers_by_itself_later_is_to_be_written(settings: TlsSettings) -> None:
+    """As when it is asked for a certificate."""
+    context, theirs = Certificates(settings).servers[0], client()
+    context.verify_mode = ssl.CERT_OPTIONAL
+    context.post_handshake_auth = theirs.post_handshake_auth = True
+    ours = Connection(Owner(), -1, 0, address_of(b"127.0.0.1", 1), True, 0.0)
+    trunk, ours.tls = greeted(context, theirs)
+    trunk.object.verify_client_post_handshake()
+    assert ours.tls.decrypted(trunk.encrypted(b"who?")) == b"who?"
+    assert ours.has_output()
+    ours.queue(b"me")
+    assert trunk.decrypted(ours.taken()) == b"me"
+
+
 def test_records_in_any_pieces(settings: TlsSettings) -> None:
     certificates = Certificates(settings)
     assert certificates.server is not None
@@ -199,8 +216,9 @@ def test_records_in_any_pieces(settings: TlsSettings) -> None:
     )
     said = phone.encrypted(b"first") + phone.encrypted(bytes(70_000))
     end = 14 + int.from_bytes(said[12:14], "big")  # so what lies between looks like a record
-    heard = [server.decrypted(each) for each in (said[:9], said[9:end], said[end:])]
-    assert b"".join(heard) == b"first" + bytes(70_000)
+    heard = [server.decrypted(each) for each in (said[:9], said[9:end])]
+    assert phone.decrypted(server.encrypted(b"meanwhile")) == b"meanwhile"
+    assert b"".join(heard) + server.decrypted(said[end:]) == b"first" + bytes(70_000)
 
 
 def test_nothing_of_one_connection_reaches_another(settings: TlsSettings) -> None:

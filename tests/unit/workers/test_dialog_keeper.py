@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from copy import copy
+from dataclasses import replace
 from operator import itemgetter
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,7 +16,7 @@ from proxy.constants import INTERNAL_LISTENER
 from proxy.dialog.call_detail import call_detail
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.due import BYE_PATIENCE_S, MEDIA_PATIENCE_S
-from proxy.dialog.layout import BYES_OPEN, MEDIA
+from proxy.dialog.layout import AS_OPENSIPS, BYES_OPEN, MEDIA
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits import counters
 from proxy.shm.cluster_page import ClusterPage
@@ -118,6 +119,9 @@ def test_a_call_that_a_dead_timekeeper_has_written_is_not_written_again(node):
     assert node.tick(5) == 0
     assert dids_at_end(file.path) == [each.record().whole_did for each in (first, second)]
     assert node.child.tables.slots.total(counters.CDR_WRITTEN) == 1
+    adopted = replace(first.record(), counter=AS_OPENSIPS | 7)  # whose did is written otherwise
+    assert all(node.keeper._lifetimes._write(file, [adopted]) for _ in range(2))
+    assert dids_at_end(file.path)[2:] == [adopted.whole_did]
 
 
 def test_many_calls_are_seen_to_in_stretches_with_signs_of_life_between(node, pauses, monkeypatch):

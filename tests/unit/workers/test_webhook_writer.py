@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from proxy.dialog.layout import WRITTEN
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits.counters import WEBHOOK_DROPPED
 from proxy.shm.changes import ChangeRing
@@ -263,6 +264,13 @@ def test_a_call_is_told_though_its_writer_died_before_it_noted_the_change(calls,
         calls.tables.changes.note_stripe(DIALOGS, 0)
     node.keeper.follow(1.0, NOW_MS + 1_000)
     assert node.told() == [("call_started", 0)]
+
+
+def test_a_call_whose_end_has_been_told_does_not_begin_once_more(node):
+    """Its record stays for the other nodes."""
+    assert node.call().end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0, WRITTEN)
+    node.keeper.follow(0.0, NOW_MS)
+    assert node.told() == []
 
 
 def test_of_two_nodes_the_one_that_acts_tells_of_a_call(calls):
