@@ -172,7 +172,7 @@ def test_what_is_no_longer_compiled_hides_no_source(clone):
     assert run(folder, "-c", "from proxy.numbers import ten; print(ten)").stdout == "ten\n"
 
 
-def test_each_commit_has_a_version_of_its_own(tmp_path):
+def test_each_commit_has_a_version_of_its_own(tmp_path, monkeypatch):
     git = ["git", "-c", "user.name=x", "-c", "user.email=x", "-C", str(tmp_path)]
 
     def commit() -> str:
@@ -185,6 +185,11 @@ def test_each_commit_has_a_version_of_its_own(tmp_path):
     for _ in "12":
         made = commit()
         assert version_of(tmp_path) == f"{NEXT}.dev0+g{made}", "which lacks the last release"
+    monkeypatch.setattr("workers.version.LAST", made)
+    _, made = commit(), commit()
+    assert version_of(tmp_path) == f"{NEXT}.dev2+g{made}"
+    monkeypatch.setenv("PATH", "")
+    assert version_of(tmp_path) == "", "without git"
 
 
 def test_in_the_sources_it_is_the_one_that_can_be_edited():

@@ -9,6 +9,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet
 from proxy.gateways.route_book import RouteBook
 from proxy.gateways.sources import GatewaySources
@@ -17,7 +19,15 @@ from proxy.routing.next_hop.dns_cache import FULL, NO_SUCH_HOST, SILENT
 from proxy.routing.next_hop.locate import Located
 from proxy.shm.gateway_table import GatewayTable
 from tests.unit.routing.bench import world
-from workers.gateways import GatewaySource, book_file, gateways_from, router_from
+from workers.gateways import (
+    GatewaySource,
+    Group,
+    book_file,
+    entries,
+    gateways_from,
+    router_from,
+    switch,
+)
 from workers.settings.gateways import GatewaySetSettings
 from workers.testing.fake_worker import address
 
@@ -160,7 +170,7 @@ def test_a_reload_that_leaves_the_gateways_keeps_what_was_made_of_them():
 
     def look(order: list[str]) -> bool:
         described = {"members": {name: members[name] for name in order}}
-        return source.look({"carriers": GatewaySetSettings.model_validate(described)})
+        return source.look({**SETS, "more": GatewaySetSettings.model_validate(described)})
 
     assert look(["north", "south"])
     assert not look(["north", "south"])
@@ -173,5 +183,34 @@ def test_each_book_is_new_once_and_only_when_it_can_be_read(tmp_path):
     assert source.look(SETS)
     table.generation = 1
     assert not source.look(SETS)
+    assert (source.look({}), source.groups) == (True, {}), "a reload does not wait for it"
     RouteBook.write(str(book_file(tmp_path, 1)), {}, 0, b"{}")
     assert [source.look(SETS) for _ in range(2)] == [True, False]
+
+
+def test_a_gateway_in_several_sets_is_one_and_is_called_as_each_set_says():
+    table = GatewayTable.create(None, 8)
+    source = GatewaySource(Path(), table)
+    kept = SETS["carriers"].model_copy(update={"keep_uri": True})
+    source.look({**SETS, "kept": kept, "again": SETS["carriers"]})
+    assert [(each.name, each.aor) for each in entries(source.groups)] == [
+        ("north", "sip:north.example.net"),
+        ("south", "sip:192.0.2.60"),
+    ]
+    first, kept, again = (each.members[0] for each in gateways_from(source, table).sets.values())
+    assert (first is again, first is kept) == (True, False)
+
+
+@pytest.mark.parametrize("name", ["south", "#south"])
+def test_who_is_switched_off_where_it_is_described_is_so_in_a_row_that_nobody_takes(name):
+    table = GatewayTable.create(None, 1)
+    table.claim(b"gone", 1)
+    source = GatewaySource(Path(), table)
+    if name == "south":
+        source.groups = {"a": Group("free", 0, False, members=[GatewayEntry(name, "sip:a", False)])}
+        gateways_from(source, table)
+    else:
+        source.read = {"carriers": {"south": [False, False, "", []]}, "users": {}}
+        router_from(RouteBook.write(None, {}, 0, b""), source.read, [], table)
+    switch(source, table, None)
+    assert (table.find(name.encode()), bool(table.is_disabled(0))) == (0, True)

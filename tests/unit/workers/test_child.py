@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import dataclasses
+import gc
 import os
 import signal
 import struct
+import sys
 import time
 from collections import deque
 from collections.abc import Iterator
@@ -13,8 +16,11 @@ from types import SimpleNamespace
 import pytest
 
 from proxy.errors import ConfigError, ShmError, SipherdError
-from workers.child import Child, ChildSpec, Commit, ExitCode, run_target
-from workers.revision import ConfigRevision
+from proxy.limits.counters import EVENTS_LOST
+from proxy.shm.history import Event, EventKind
+from proxy.shm.inbox import Inbox
+from workers.child import Child, ChildSpec, Commit, ExitCode, RevisionFollower, run_target
+from workers.revision import SUPERVISOR_ROW, ConfigRevision, RevisionBoard
 from workers.supervisor.process import Supervisor
 from workers.supervisor.resources import Resources
 from workers.supervisor.restarts import Expected, Replace, decide, note_failure
@@ -243,6 +249,47 @@ def test_what_has_come_to_hold_is_taken_though_the_next_offer_came_first(child: 
         found.append((child.script, board.active(child.slot)))
     child.beat()
     assert (found, child.script) == ([(b"", 1), (b"second", 2), (b"second", 2)], b"second")
+
+
+def test_a_refused_offer_leaves_nothing_behind(child: Child):
+    board = child.board
+    board.put(ConfigRevision(child.config, b"refused")), board.offer()
+    child.beat()
+    board.settle(holds=False)
+    RevisionFollower(board, 5)  # of one that is forked now
+    assert board.active(5) == 1
+    board.put(ConfigRevision(child.config, b"good")), board.offer(), board.settle(holds=True)
+    child.pause()
+    assert child.script == b"good"
+    heir = RevisionBoard(fd=board.fd)  # as the next program finds it
+    assert (heir.offered, heir.settled, heir.holds, heir.active(SUPERVISOR_ROW)) == (3, 3, 3, 3)
+
+
+def test_of_a_long_trace_the_log_has_the_end(child, lines):
+    def fail(child: Child, depth: int = 40) -> int:
+        if depth % 2:  # two lines in turn, for Python folds what repeats
+            return fail(child, depth - 1)
+        return fail(child, depth - 1) if depth else int("the last line")
+
+    assert run_target(child, ChildSpec("x", fail)) == ExitCode.BOOT_FAILED
+    assert "in run_target" not in lines[-1]
+
+
+def test_garbage_is_collected_again_after_a_module_was_loaded(tmp_path, monkeypatch):
+    (tmp_path / "some_process.py").write_text("run = lambda child: 7")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(gc, "freeze", int)  # it would hold all that the tests have made
+    assert (ChildSpec("x", "some_process").load()(None), gc.isenabled()) == (7, True)
+    del sys.modules["some_process"]
+
+
+def test_events_that_a_child_loses_are_in_its_statistics(child):
+    child.tables = dataclasses.replace(child.tables, events=Inbox.create(None, 4_096))
+    made = Child(int, tables=child.tables, slot=3, board=child.board, log=child.log)
+    for number in range(100):
+        made.log.keep(Event(EventKind.REGISTERED, number, b"alice@example.com"))
+    lost = 100 - len(child.tables.events.pop(100))
+    assert child.tables.slots.counters(3).get(EVENTS_LOST) == lost > 0
 
 
 def test_a_child_that_the_system_refuses_its_share_says_so(log, lines):

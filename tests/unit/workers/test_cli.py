@@ -31,6 +31,7 @@ from workers import cli, command_line, quick_commands
 from workers.control import client
 from workers.control.client import ask
 from workers.quick_commands import paragraphs, parse_params
+from workers.reload_outcome import ReloadOutcome
 from workers.settings.cluster import read_secret_key
 from workers.supervisor.upgrade_environment import TRIAL, VARIABLE
 from workers.version import FOLDER, VERSION
@@ -49,6 +50,7 @@ SECTIONS = sections(SHELL)
         (["location", "sip:a@b;x=y"], ["location", "sip:a@b;x=y"]),
         (["statistics=a:", "statistics=b:", "statistics=c"], {"statistics": ["a:", "b:", "c"]}),
         (['statistics=["a:", "b:"]'], {"statistics": ["a:", "b:"]}),
+        (['x={"a": 1}', "y=1\n2"], {"x": {"a": 1}, "y": "1\n2"}),
         (["x=[not json"], {"x": "[not json"}),
         (["x="], {"x": ""}),
     ],
@@ -273,7 +275,51 @@ def test_a_program_that_fails_to_take_over_lets_the_old_one_go_on(error, reason,
 )
 def test_help_shows_the_names_of_sections(words, about, capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
-    assert about in called(capsys, monkeypatch, *words, "--help")[1]
+    out = called(capsys, monkeypatch, *words, "--help")[1]
+    assert about in out
+    assert ("If FILE" in out) == ("keygen" in words), "a list has the first sentence of each"
+
+
+def test_who_has_read_enough_gets_no_complaint(monkeypatch):
+    reader, writer = os.pipe()
+    os.close(reader)
+    monkeypatch.setattr("sys.argv", ["sipherd", "--version"])
+    with open(writer, "w") as out, redirect_stdout(out):  # to close it writes what is left
+        cli.main()
+
+
+def test_a_watch_has_a_line_for_each_change(tmp_path, capsys, monkeypatch):
+    def sleep(_: float) -> None:
+        raise KeyboardInterrupt
+
+    (file := tmp_path / "s.toml").touch()
+    monkeypatch.setattr("time.sleep", sleep)
+    said = f"1 not serving: no server runs in {tmp_path}/var\n"
+    assert called(capsys, monkeypatch, "health", "--watch", "-c", str(file)) == (130, said, "")
+
+
+def test_what_has_come_of_a_reload_is_said(tmp_path, capsys, monkeypatch):
+    outcomes = [ReloadOutcome(1, 1, 2, "log.level,policy"), ReloadOutcome(refused=("A.", "B."))]
+    monkeypatch.setattr("workers.control.reload.reload", lambda _: outcomes.pop(0))
+    (file := tmp_path / "s.toml").touch()
+    assert [called(capsys, monkeypatch, "reload", "-c", str(file)) for _ in "12"] == [
+        (0, "reloaded: edition 2, changed: log.level, policy\n", ""),
+        (1, "", "A.\nB.\nNothing has changed.\n"),
+    ]
+
+
+def test_who_takes_over_may_go_on_by_a_file_that_is_broken_meanwhile(tmp_path, monkeypatch):
+    monkeypatch.setenv(VARIABLE, "9")
+    monkeypatch.setattr("workers.start.run", sys.exit)
+    monkeypatch.setattr("gc.disable", int)
+    with pytest.raises(SystemExit, match=r"none\.toml"):
+        quick_commands.run(tmp_path / "none.toml")
+
+
+def test_rows_are_not_typed_at_a_terminal(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
+    assert "ssh NODE" in called(capsys, monkeypatch, "db", "diff")[2]
+    assert "/rows: " in called(capsys, monkeypatch, "db", "diff", str(tmp_path / "rows"))[2]
 
 
 def test_a_database_has_one_number_though_redis_stands_before_it(tmp_path, capsys, monkeypatch):
@@ -377,6 +423,8 @@ def test_table_check_counts_what_an_operator_knows(tmp_path, capsys, monkeypatch
     table = LocationTable.create(str(tmp_path / "location.table"), 100)
     for key, units in ((b"alice", 2), (b"bob", 1), (b"carol", NOBODY), (b"dave", NOBODY)):
         table.commit(key, 0, b"payload", 50, units)
+    out = called(capsys, monkeypatch, "table", "check", str(tmp_path / "location.table"))[1]
+    assert out.endswith("; in use.\n")
     table.close(True)
     DialogTable.create(str(tmp_path / "dialogs.table"), 100).close(True)
     said = {"location": "2 users, 3 contacts, 2 removed users, ", "dialogs": "0 records"}
@@ -384,6 +432,7 @@ def test_table_check_counts_what_an_operator_knows(tmp_path, capsys, monkeypatch
         path = str(tmp_path / f"{name}.table")
         status, out, _ = called(capsys, monkeypatch, "table", "check", path)
         assert (status, out.startswith(f"{path}: no faults; {figures}")) == (0, True)
+        assert "in use" not in out
     file = tmp_path / "location.table"
     file.write_bytes(file.read_bytes().replace(b"payload", b"payloda"))
     status, out, _ = called(capsys, monkeypatch, "table", "check", str(file))

@@ -248,7 +248,11 @@ def test_steps_of_a_call_are_in_the_log_at_level_debug(child, lines):
     assert len(told) == 1
     assert "id=7.10.1" in told[0]
     assert "callid=call-anna from_tag=tag-anna to_tag=bob old_state=4 new_state=5" in told[0]
-    assert desk.record(b"anna").state == DialogState.DELETED
+    record = desk.record(b"anna")
+    assert record.state == DialogState.DELETED
+    record.callees.append(Leg(b"latest", b"sip:c@192.0.2.3"))
+    tracker.store.watcher(key_of(b"call-anna", b"tag-anna"), 4, encode(record))
+    assert " to_tag=latest " in lines[-1]
 
 
 def test_who_ends_many_calls_gives_a_sign_of_life_after_each(desk, monkeypatch):

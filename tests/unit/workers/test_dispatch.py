@@ -18,7 +18,7 @@ from proxy.shm.shards import Shards
 from proxy.shm.worker_table import WorkerCommand
 from proxy.sip.address import address_of
 from proxy.sip.scanner import call_id_hash, hash_call_id
-from workers.internal_messages import Deliveries, send_internal, send_to_owner
+from workers.internal_messages import CLUSTERER, KEPT, Deliveries, send_internal, send_to_owner
 from workers.streams.delivery import Delivery
 from workers.tables.shared_files import inbox_file, kept_file
 from workers.udp.dispatch import Dispatch, Predecessor
@@ -154,6 +154,8 @@ def test_a_worker_that_came_after_this_process_is_told_all_the_same(child):
         assert send_to_owner(child, b"old", number, b"call")
     told = [data for *_, data in inbox.pop(9)]
     assert told == [b"\1errand", b"\1call", b"\2errand", b"\2call"]
+    assert None not in (tables.inboxes[place], tables.kept[place]), "each is mapped once"
+    assert not send_internal(child, CLUSTERER, 1, b"there is none")
     streams = Delivery(child)
     streams.attend()
     phone = address_of(b"192.0.2.1", 5060)
@@ -188,10 +190,13 @@ def test_what_a_full_inbox_refuses_is_sent_again_in_its_order(child):
 
 
 def test_what_nobody_waits_for_any_more_is_not_sent(child):
-    deliveries = Deliveries(child)
+    deliveries, big = Deliveries(child), b"x" * 60_000
     while send_internal(child, 0, 1, b"x" * 60_000):
         pass
-    deliveries.send(0, 2, b"x" * 60_000)
+    for _ in range(KEPT + 1):
+        deliveries.send(0, 2, big)
+    assert len(deliveries.kept) == KEPT
+    deliveries.repeat(deliveries.kept[0][0] - 0.001)  # to try again gives it no more time
     child.tables.inbox(0).pop(1_000)
     deliveries.kept.append((time.monotonic() + 60, 0, 3, b"later"))
     deliveries.repeat(time.monotonic() + 3)

@@ -159,7 +159,8 @@ def test_calls_and_who_watches_them_are_of_the_profiles_and_the_tag(config, chil
         child.config = with_one(child.config, "dialog", name, value)
     names = tracker_of(child, HybridClock()).store.profiles.names
     assert (names[b"customer"], names[b"all"]) == (True, False)
-    assert subscriptions_of(child, HybridClock()).tag == b"vip"
+    subscriptions = subscriptions_of(child, HybridClock())
+    assert (subscriptions.node, subscriptions.tag) == (7, b"vip")
 
 
 @pytest.mark.parametrize("is_listed", [False, True])

@@ -51,6 +51,7 @@ def address(
 def completed(*messages: bytes) -> AddressTable:
     """A table after a dump with these in it."""
     table = AddressTable()
+    assert not table.is_complete
     table.begin()
     assert not table.is_complete
     assert table.feed(b"".join(messages) + message(module.NLMSG_DONE, bytes(4), 1))
@@ -81,6 +82,8 @@ def test_an_address_counts_while_its_interface_is_up_and_has_a_carrier():
     assert not table.has(VIP)
     table.feed(link(2))
     assert not table.has(VIP)
+    table.feed(link(2, kind=module.RTM_DELLINK) + address(VIP))
+    assert not table.has(VIP), "nothing is known of the next one with its number"
 
 
 def test_an_interface_that_leaves_a_bridge_keeps_its_addresses():
@@ -108,7 +111,9 @@ def test_an_address_that_was_given_with_two_networks_stays_until_both_are_gone()
 def test_the_local_address_of_a_point_to_point_link_is_ours():
     table = completed(link(2))
     peer = ipaddress.ip_address("192.0.2.99")
-    table.feed(address(peer, attributes=attribute(module.IFA_LOCAL, VIP.packed)))
+    label = attribute(3, b"ppp0\0")  # neither attributes nor messages need end at a whole word
+    odd = message(module.RTM_NEWLINK, b"odd")
+    table.feed(odd + address(peer, attributes=label + attribute(module.IFA_LOCAL, VIP.packed)))
     assert table.has(VIP)
     assert not table.has(peer)
 
@@ -129,14 +134,18 @@ def test_a_dump_that_was_disturbed_is_asked_for_again():
     table.begin()
     table.feed(link(2))
     assert not table.has(VIP), "it says all anew"
-    disturbed = message(module.NLMSG_DONE, bytes(4), 2, module.NLM_F_DUMP_INTR)
-    assert not table.feed(disturbed)
+    disturbed = message(module.RTM_NEWLINK, b"", 2, module.NLM_F_DUMP_INTR)
+    assert not table.feed(disturbed + message(module.NLMSG_DONE, bytes(4), 2))
     assert table.has_failed
     table.begin()
     assert not table.has_failed
     assert not table.feed(message(module.NLMSG_ERROR, bytes(4), 3))
     assert table.has_failed
     assert not table.is_complete
+    table.begin()
+    assert table.feed(message(module.NLMSG_DONE, bytes(4), 4) + message(module.RTM_NEWLINK, b"", 4))
+    table.feed(address(VIP))
+    assert not table.has(VIP), "nor is its interface known from before"
 
 
 def test_the_end_of_an_older_dump_is_not_the_end_of_this_one():

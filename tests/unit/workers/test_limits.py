@@ -107,26 +107,32 @@ def test_trusted_networks_are_never_banned(log):
 
 
 def test_one_line_for_each_ban(gate, lines):
+    gate.guard.now_ms = 1_000_700  # six in 0.7 s
     gate.passed("192.0.2.1", 1_000)
     (line,) = lines
-    assert "source banned" in line
-    assert "source=192.0.2.1 rate=12 seconds=60" in line
+    assert "source banned source=192.0.2.1 rate=9 seconds=60" in line
 
 
 def test_a_ban_is_kept_for_the_history_and_web_servers(gate, log):
     events = Inbox.create(None, 4_096)
     log.keep_by(events, list)
+    began = wall_ms()
     gate.passed("192.0.2.1", 10)
     (told,) = [Event.decode(data) for *_, data in events.pop(9)]
     who = b"192.0.2.1"
     assert (told.kind, told.who, told.source, told.seconds) == (EventKind.BANNED, who, who, 60)
+    assert began <= told.at_ms <= wall_ms()
 
 
 @pytest.fixture
-def bans(gate, log, tmp_path) -> Bans:
-    """Those of a node that shares them, and takes three wrong passwords."""
+def shared(gate, tmp_path) -> ScriptTable:
     writer = Writer(1, HybridClock(), wall_ms, gate.counters)
-    shared = ScriptTable(BANNED, ScriptRecords.create(str(tmp_path / "bans"), 64), 60, writer)
+    return ScriptTable(BANNED, ScriptRecords.create(str(tmp_path / "bans"), 64), 60, writer)
+
+
+@pytest.fixture
+def bans(gate, log, shared) -> Bans:
+    """Those of a node that shares them, and takes three wrong passwords."""
     trusted = Trusted([ipaddress.ip_network("10.0.0.0/8")])
     return Bans(gate.sources, trusted, 60, gate.counters, log, shared, wrong_passwords=3)
 
@@ -198,6 +204,21 @@ def test_who_sends_too_many_wrong_passwords_is_banned(gate, bans, lines):
     assert bans.lift(source_of("192.0.2.1"))
     bans.note_wrong_password("192.0.2.1")  # the first of three again
     assert banned(gate) == {}
+
+
+def test_wrong_passwords_count_for_a_network_and_not_for_who_is_trusted(gate, bans, shared):
+    for host in ("2001:db8::1", "2001:db8::2", "2001:db8::3", "10.1.2.3"):
+        bans.note_wrong_password(host)
+    (name,) = banned(gate)
+    assert (shared.get(name), shared.get("wrong 10.1.2.3")) == (b"wrong passwords", None)
+
+
+def test_a_ban_lasts_for_parts_of_a_second_too(gate, bans):
+    for seconds in (100.5, 200.5):
+        began = monotonic_ms()
+        assert bans.ban("192.0.2.1", seconds)
+        ((_, left_ms),) = gate.sources.banned(began)
+        assert 0 <= left_ms - 1_000 * seconds <= monotonic_ms() - began
 
 
 def test_a_ban_of_another_node_is_lifted_here(gate, bans):

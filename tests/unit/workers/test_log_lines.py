@@ -1,13 +1,29 @@
-"""What a line of the log is, whatever a policy or a phone has put into it."""
+"""What a line of the log is, whatever a policy or a phone has put into it, and who counts it."""
 
 from __future__ import annotations
 
+import os
+import socket
 from datetime import UTC, datetime
+from pathlib import Path
 
 import orjson
 import pytest
 
-from workers.logs import LINE_BYTES, json_line, text_line
+from workers.log_levels import ROWS, LogLevels
+from workers.logs import (
+    BACKLOG_BYTES,
+    BURST,
+    LINE_BYTES,
+    PERIOD_S,
+    Log,
+    LogSink,
+    LogStyle,
+    RateLimit,
+    json_line,
+    text_line,
+)
+from workers.rotated_files import latest_files
 
 WHEN = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 HEAD = {"time": "2026-01-02T03:04:05.000Z", "level": "info", "process": "p[a]", "pid": 7}
@@ -38,3 +54,89 @@ def test_an_object_stays_whole_however_much_is_said():
 @pytest.mark.parametrize("event", ["e", "ee"])
 def test_text_is_cut_between_letters(event):
     assert text_line(WHEN, "info", "p[7]", event, {"a": "ë" * 3_000}).decode().endswith("ë...\n")
+
+
+def test_values_are_shown_as_they_are_and_steer_nothing():
+    fields = {"a": "x\\n", "b": memoryview(b"y"), "c": -(2**53), "d": 2**53 - 1, "e": True}
+    line = text_line(WHEN, "info", "p[7]", "a\nb", fields)
+    assert line.endswith(rb" a\nb a=x\\n b=y c=-9007199254740992 d=9007199254740991 e=True" + b"\n")
+    assert said("\x7f", **fields) == {**fields, "event": "\x7f", "b": "y", "c": str(-(2**53))}
+
+
+@pytest.mark.parametrize("render", [text_line, json_line])
+def test_a_line_is_cut_only_where_a_pipe_might_tear_it(render):
+    def line(letters: int) -> bytes:
+        return render(WHEN, "info", "p[7]", "e", {"a": "x" * letters})
+
+    room = LINE_BYTES + 1 - len(line(1))
+    assert (len(line(room)), b"x" * room in line(room)) == (LINE_BYTES, True)
+    assert len(line(room + 1)) <= LINE_BYTES
+
+
+def test_what_was_held_back_is_told_once():
+    limit = RateLimit()
+    for _ in range(BURST + 3):
+        limit.admit("x", 0.0)
+    assert [limit.admit("x", n * PERIOD_S) for n in (1, 2)] == [3, 0]
+
+
+def test_a_callback_that_fails_is_told_by_its_error_and_a_lost_line_is_counted(log, lines):
+    log.callback_failed(None, {"message": "in a task", "exception": KeyError(3)})
+    log.callback_failed(None, {"message": "late"})
+    assert [line.split()[-1] for line in lines] == ["reason=KeyError(3)", "reason='late'"]
+    lost = Log(LogStyle("a", 1, False), LogLevels(), lambda line: False)
+    lost.info("no room")
+    assert lost.dropped == 1
+
+
+def test_the_next_program_finds_each_process_at_its_level():
+    page = LogLevels("error")
+    page.set_level(4, row=0)
+    heir = LogLevels(fd=page.fd)
+    assert [heir.level(row) for row in range(ROWS)] == [4] + [-1] * (ROWS - 1)
+
+
+def sink_at(fd: int) -> LogSink:
+    """One that has found this as stderr."""
+    kept = os.dup(2)
+    try:
+        os.dup2(fd, 2)
+        sink = LogSink(None)
+        sink.write(b"one\ntwo\n")
+    finally:
+        os.dup2(kept, 2), os.close(kept)
+    return sink
+
+
+def test_stderr_that_is_a_file_is_written_on_where_it_stands(tmp_path):
+    with (tmp_path / "log").open("wb", buffering=0) as file:
+        file.write(b"earlier\n")
+        sink_at(file.fileno())
+    assert (tmp_path / "log").read_bytes() == b"earlier\none\ntwo\n"
+
+
+def test_each_line_that_nobody_gets_is_counted():
+    journal, ours = socket.socketpair()
+    journal.close()
+    with ours:
+        sink = sink_at(ours.fileno())
+    sink._socket.close()
+    assert sink.dropped == 2
+    full = LogSink(Path("/dev/full"), bytes(BACKLOG_BYTES - 4))
+    assert [full.write(each) for each in (b"a\nb\nc\n", b"a\nb\n")] == [False, True]
+    assert (full.dropped, len(full.backlog)) == (3, BACKLOG_BYTES)
+
+
+def test_the_old_file_goes_on_where_no_new_one_can_be_made(tmp_path):
+    sink = LogSink(file := tmp_path / "log")
+    file.rename(tmp_path / "old"), file.mkdir()
+    assert (sink.reopen(), sink.write(b"one\n")) == (f"{file}: Is a directory", True)
+    assert (tmp_path / "old").read_bytes() == b"one\n"
+
+
+def test_renamed_files_are_found_by_their_age_whatever_they_are_called(tmp_path):
+    names = ["log.3", "log.2", "log-20260102", "log.1", "log"]
+    for age, name in enumerate(names):
+        (tmp_path / name).touch(), os.utime(tmp_path / name, (age, age))
+    (tmp_path / "log.d").mkdir()
+    assert [each.name for each in latest_files(tmp_path / "log")] == names[1:]

@@ -381,5 +381,7 @@ def test_a_day_is_three_curves(child, keeper):
     assert path_of([(0, 2), (DAY_S, 8)], 8) in drawn
     path.write_text("[[1, 2, 3], [1, 2, 3, 4, 5]]")
     assert samples_in(path) == [[1, 2, 3, 4]], "of an older and a newer version"
+    path.write_text("[1, null]")
+    assert samples_in(path) == []
     path.write_text('{"no": "samples"}')
     assert "<svg" not in page(child)

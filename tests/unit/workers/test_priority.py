@@ -118,3 +118,16 @@ def test_who_goes_ahead_twice_goes_no_further():
     with process(lambda: (priority.raise_priority(), priority.raise_priority())) as pid:
         wanted = max(priority.FIRST, priority.AT_START - priority.AHEAD)
         assert os.getpriority(os.PRIO_PROCESS, pid) == wanted
+
+
+def test_a_worker_waits_for_its_turn_when_it_is_woken():
+    with process(priority.use_batch_scheduling) as pid:
+        assert os.sched_getscheduler(pid) == os.SCHED_BATCH
+
+
+def test_memory_is_given_back_again_while_a_large_flood_ebbs():
+    trims = []
+    trimmer = memory.MemoryTrimmer(trims.append)
+    for floods in (20, 4, 0):
+        trimmer.watch(floods * memory.FLOOD)
+    assert trims == [0, 0]

@@ -272,8 +272,11 @@ def test_a_worker_begins_when_its_questions_can_be_answered(child, text, waits):
         began = time.monotonic()
         await_storage(child, 5.0)
         assert time.monotonic() - began < 5
-    os.eventfd_write(child.stop_fd, 1)
-    await_storage(child, 3_600.0)
+    child.tables.storage.write(b"")
+    for fd in (child.stop_fd, child.parent_fd):
+        os.eventfd_write(fd, 1)
+        await_storage(child, 3_600.0)
+        os.eventfd_read(fd)
     os.close(child.stop_fd)
     os.close(child.parent_fd)
 
@@ -303,6 +306,7 @@ def world(child: Child, tmp_path: Path) -> Iterator[World]:
 def test_a_question_that_finds_no_way_is_asked_again(child, world):
     ring = child.tables.questions
     fill(ring)
+    child.index = 3
     questions = StorageClient(child, world.worker)
     first, second = Pending(), Pending()
     questions.ask(Kind.DOMAINS, [], first)
@@ -311,7 +315,9 @@ def test_a_question_that_finds_no_way_is_asked_again(child, world):
     ring.pop(100_000)
     world.wait(0.2)
     (asked,) = [decode_question(data) for *_, data in ring.pop(10)]
-    assert (asked.kind, asked.number) == (Kind.DOMAINS, 1)
+    assert (asked.kind, asked.asker, asked.number) == (Kind.DOMAINS, 3, 1)
+    questions.receive(b"\1")
+    assert not first.done, "that was no answer"
     fill(ring)
     questions.ask(Kind.DOMAINS, [], second)
     world.wait(1.2)

@@ -38,6 +38,7 @@ CONTACTS = [{"Contact": "sip:a@b", "Expires": 3}, {"Contact": "sip:alice@b", "Ex
                 "Contacts  -",
             ],
         ),
+        ({"\a": 1, "\b": [[2]]}, ["\\x07  1", "\\x08:", "    2"]),
         ({"User-Agent": "\x1b[2Jphone\n"}, ["User-Agent  \\x1b[2Jphone\\n"]),
     ],
 )
@@ -75,3 +76,4 @@ def test_json_steers_no_terminal_and_keeps_its_meaning():
     assert json.loads(written) == said
     assert written.decode().replace("\n", "").isprintable()
     assert "Zoë \N{BLACK TELEPHONE}" in written.decode()
+    assert plain_json(b'"\x7f"') == b'"\\u007f"'

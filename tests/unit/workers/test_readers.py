@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from proxy.errors import ShmError
+from workers.command_line import check
 from workers.settings.file import load
 from workers.settings.readers import hidden_from_server, missing_music
 from workers.settings.sections import Config
@@ -32,7 +33,7 @@ def folder() -> Iterator[Path]:
         yield made
 
 
-def test_files_that_the_server_cannot_read_are_named(folder):
+def test_files_that_the_server_cannot_read_are_named(folder, capsys):
     file, script = folder.parent / "s.toml", folder.parent / "policy.py"
     script.write_text("async def on_request(request): pass\n")
     file.write_text('[routing]\nscript = "policy.py"\n')
@@ -40,6 +41,8 @@ def test_files_that_the_server_cannot_read_are_named(folder):
     assert hidden_from_server(config) == []
     script.chmod(0o640)
     told = f"{script} cannot be read by nobody, to whom {folder} belongs"
+    check(file)
+    assert capsys.readouterr().out == f"{file}: no mistakes.\n{file}: {told}.\n"
     assert hidden_from_server(config) == [told]
     os.setgroups([0])
     try:

@@ -27,7 +27,7 @@ from proxy.sip.scanner import call_id_hash
 from tests.unit.workers.conftest import without_rights
 from workers import bpf
 from workers.child import ChildSpec
-from workers.kernel_sockets import IP_FREEBIND, socket_for, why_refused
+from workers.kernel_sockets import IP_FREEBIND, kernel_name, socket_for, why_refused
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.stream_listeners import (
@@ -585,6 +585,18 @@ def test_a_phone_that_has_gone_without_a_word_is_noticed():
         StreamListener(1, TCP, Endpoint("127.0.0.1", 5060), listener).prepare(ours)
         assert {each: ours.getsockopt(socket.IPPROTO_TCP, each) for each in wanted} == wanted
         assert ours.getsockname()[1] == 0, "a port serves calls to many"
+
+
+def test_a_stream_port_can_be_had_again_at_once_but_not_twice():
+    with open_socket(WS, Endpoint("127.0.0.1", 0)) as listener:
+        assert listener.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR)
+        endpoint = Endpoint(*listener.getsockname())
+        with pytest.raises(SocketError, match=rf"^ws {endpoint} is taken: another program"):
+            open_socket(WS, endpoint)
+
+
+def test_the_kernel_writes_a_port_with_four_digits():
+    assert kernel_name(Endpoint("127.0.0.1", 443)) == "0100007F:01BB"
 
 
 def test_each_listener_of_streams_has_a_number_of_its_own():

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import os
 
+import pytest
+
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.shm.changes import ChangeRing
+from proxy.shm.inbox import Inbox
 from tests.unit.workers.conftest import is_readable
+from workers.child import Child
+from workers.mailbox import Mailbox
 from workers.timekeeper.rest import Rest
 from workers.turns import take_turns
-from workers.wakeups import Bell, Readers, add_to
+from workers.wakeups import Bell, Readers, add_to, wake_owners
 
 NOW = 1_700_000_000
 
@@ -75,3 +80,34 @@ def test_a_turn_comes_for_news_once_and_wakes_who_follows_its_changes(child):
     assert (child.up, is_readable(reader)) == (True, True)
     for fd in fds:
         os.close(fd)
+
+
+@pytest.mark.parametrize("has_news", [True, False])
+def test_a_sleep_ends_by_news_or_in_time_for_a_sign_of_life(child, has_news, monkeypatch):
+    def turn(now: float, wall_ms: int) -> int:
+        if turns:
+            add_to(child.stop_fd)
+        elif has_news:
+            add_to(news)
+        turns.append(now)
+        return 3_600_000
+
+    turns = []
+    monkeypatch.setattr(Child, "rest_s", 3_600 if has_news else 0.03)
+    child.stop_fd, child.parent_fd, news = fds = [os.eventfd(0) for _ in range(3)]
+    assert (take_turns(child, turn, news), len(turns)) == (0, 2)
+    assert has_news or turns[1] - turns[0] > 0.025
+    for fd in fds:
+        os.close(fd)
+
+
+def test_an_owner_is_woken_once_for_each_sleep():
+    eventfd = os.eventfd(0, os.EFD_NONBLOCK)
+    mailbox = Mailbox(Inbox.create(None, 4_096), eventfd)
+    assert mailbox.may_sleep()
+    for _ in "12":
+        wake_owners(sleepers := {1: mailbox.inbox}, [-1, eventfd])
+    assert (os.eventfd_read(eventfd), sleepers) == (1, {})
+    assert (mailbox.may_sleep(), mailbox.take(9), mailbox.put(b"x")) == (True, [], True)
+    assert not is_readable(eventfd), "who takes is awake"
+    os.close(eventfd)

@@ -1,0 +1,30 @@
+"""A process runs compiled modules or plain Python, never some of each."""
+
+from __future__ import annotations
+
+import os
+import sys
+
+import pytest
+
+from workers import plain_sources
+from workers.plain_sources import PURE, ROOT, PlainSources, choose_form, end_permission
+
+
+def test_our_sources_are_found_and_nothing_else():
+    find = PlainSources().find_spec
+    for name in ("proxy/sip/message", "workers/wakeups"):
+        assert find(name.replace("/", "."), None).origin == f"{ROOT / name}.py"
+    others = ("workers.streams.socket_calls", "workers.udp", "tests.recorded")
+    assert [find(name, None) for name in others] == [None] * 3
+
+
+@pytest.mark.parametrize("is_compiled", [False, True])
+def test_sources_serve_until_all_is_compiled_and_never_again(is_compiled, monkeypatch):
+    monkeypatch.setattr(plain_sources, "is_compiled", lambda: is_compiled)
+    monkeypatch.setattr(sys, "meta_path", [None])
+    monkeypatch.setenv(PURE, "1")
+    choose_form(), end_permission()
+    found = isinstance(sys.meta_path[0], PlainSources), PURE in os.environ
+    monkeypatch.undo()
+    assert found == (not is_compiled, not is_compiled)
