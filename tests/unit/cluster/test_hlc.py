@@ -28,6 +28,7 @@ def test_a_wall_clock_that_goes_back_costs_nothing_but_counter():
 def test_a_full_counter_carries_into_the_milliseconds():
     clock = HybridClock()
     clock.observe(7 << 16 | 0xFFFF, 7)
+    assert counter(clock.last) == 0xFFFF
     version = clock.tick(7)
     assert (milliseconds(version), counter(version)) == (8, 0)
 
@@ -67,6 +68,7 @@ def test_there_is_a_last_version():
 def test_a_negative_lead_is_refused():
     with pytest.raises((ValueError, OverflowError)):
         HybridClock(max_lead_ms=-1)
+    assert HybridClock(max_lead_ms=0).observe(7 << 16, 7)
 
 
 @given(st.lists(st.tuples(WALLS, st.integers(0, 2**63)), min_size=1, max_size=50))

@@ -62,7 +62,7 @@ def bindings(draw: st.DrawFn) -> Binding:
         setattr(binding, name, draw(U32))
     binding.version = draw(st.integers(0, 2**64 - 2))
     binding.flags, binding.origin = draw(U16), draw(U16)
-    binding.q = draw(st.integers(-1, 1000))
+    binding.q, binding.silent = draw(st.integers(-1, 1000)), draw(st.booleans())
     return binding
 
 
@@ -93,7 +93,7 @@ def test_round_trip(stored):
     payload = encode(stored)
     read = decode(payload)
     for old, new in zip(stored, read, strict=True):
-        for name in (*STRINGS, *NUMBERS, "version", "flags", "origin", "q"):
+        for name in (*STRINGS, *NUMBERS, "version", "flags", "origin", "q", "silent"):
             assert getattr(old, name) == getattr(new, name), name
     assert read == stored
     assert encode(read) == payload
@@ -117,6 +117,11 @@ def test_what_a_later_version_knows_of_a_contact_stays_with_it():
         assert decode(payload) == order
         at = find_contact(payload, 2, two.contact)
         assert decode(patched(payload, at, 99, 3_000, 6, 1, 2, 3, 4))[order.index(two)].later
+    one.contact, one.later = two.contact, dict(reversed(two.later.items()))
+    assert encode([one]) == encode([two]), "nodes compare the bytes"
+    cut = encode([two])[:-1]
+    (read,) = decode(cut[:4] + len(cut).to_bytes(4, "little") + cut[8:])
+    assert (read.contact, read.later) == (two.contact, {}), "what cannot be read costs no contact"
 
 
 def test_patching_is_encoding_with_those_fields_changed():

@@ -11,6 +11,7 @@ from proxy.registrar.methods import ALL_METHODS, OTHER_METHOD, methods_mask
 from proxy.registrar.rules import RegistrarRules
 from proxy.sip.message import parse
 from proxy.sip.uri import parse_uri
+from proxy.versions.hlc import HybridClock
 from tests.scenarios.world import World
 from tests.unit.registrar.conftest import NOW, contact, register
 
@@ -18,12 +19,12 @@ from tests.unit.registrar.conftest import NOW, contact, register
 @pytest.fixture
 def domains():
     made = Domains(
-        [b"192.0.2.1", b"Example.com", b"2001:db8::1", b"example.org", b"pbx1", b"berlin.lan2"],
-        hosts=[b"sip1.example.net", b"example.org"],
+        [b"192.0.2.1", b"Example.com", b"2001:db8::1", b"example.org.", b"pbx1", b"berlin.lan2"],
+        hosts=[b"sip1.example.net", b"example.org", b"sip.sub.net"],
     )
     listed = (b" Listed.NET. ", None, b"0"), (b"192.0.2.9", None, b""), (None, b"", b"1")
     made.replace(
-        [*listed, (b"sub.net", b"x", b"1"), (b"null.net", None, None), (b"no.net", b"", b"")]
+        [*listed, (b"sub.net", b"x", b"2"), (b"null.net", None, None), (b"no.net", b"", b"")]
     )
     assert b"" not in made.served
     return made
@@ -53,6 +54,7 @@ def domains():
         (b"[2001:DB8:0::1]", b"example.com"),
         (b"[2001:db8::2]", None),
         (b"sip1.example.net", b"example.com"),
+        (b"sip.sub.net.", b"example.com"),
     ],
 )
 def test_whose_users_are_meant(domains, host, home):
@@ -73,7 +75,7 @@ def test_rows_and_names_of_the_machine_come_and_go(domains):
         (b"a.sub.net", False),
     ):
         assert domains.serves(host) == is_ours
-    assert Domains([b"192.0.2.1"], hosts=[b"sip1"]).home_of(b"sip1") == b"192.0.2.1"
+    assert Domains([b"192.0.2.1", b"192.0.2.2"], hosts=[b"sip1"]).home_of(b"sip1") == b"192.0.2.1"
 
 
 @pytest.mark.parametrize(
@@ -83,6 +85,8 @@ def test_rows_and_names_of_the_machine_come_and_go(domains):
         ([b"example.com", b"example.org"], False, b"sip:bob@example.com", [b"bob@example.org"]),
         ([b"example.com", b"example.org"], False, b"sip:bob@elsewhere.net", []),
         ([b"example.com"], False, b"tel:+49", []),
+        ([b"example.com", b"example.org"], False, b"sip:example.com", []),
+        ([b"example.com", b"192.0.2.1"], True, b"sip:bob@example.com", []),
         ([b"pbx1", b"berlin.lan2"], True, b"sip:bob@pbx1", []),
         ([b"192.0.2.1", b"192.0.2.2"], True, b"sip:bob@192.0.2.1", [b"bob@192.0.2.2"]),
         ([b"example.com"], True, b"sip:bob@example.com:5090", [b"bob@example.com:5090"]),
@@ -107,6 +111,10 @@ def test_who_is_found_elsewhere_takes_the_method_too(registrar):
     called = parse_uri(b"sip:alice@example.org")
     for method, found in (("INVITE", 1), ("MESSAGE", 0)):
         assert len(registrar.made().phones_of(called, method, NOW)) == found
+    for aor in (b"alice@example.org", b"alice@example.com"):
+        registrar.table.commit(aor, 0, b"garbage", NOW, 1)
+    assert len(registrar.made().phones_of(called, "INVITE", NOW)) == 1
+    assert registrar.faults.corrupt == 2
 
 
 def test_a_node_serves_what_the_table_lists(tmp_path):
@@ -183,7 +191,10 @@ def test_what_the_last_version_kept_comes_along(registrar, to):
     uri = parse_uri(b"sip:" + to)
     assert len(registrar.made().phones_of(uri, "INVITE", NOW)) == 2
     phone = {"to": b"<sip:" + to + b">", "call_id": b"c1"}
+    registrar.clock = HybridClock()  # of another worker
     assert registrar.register(contact(1), **phone, cseq=4).status == 500
+    moved = registrar.bindings(registrar.rules.domains.aor(uri))
+    assert [each.version >> 16 for each in moved] == [NOW * 1000] * 2
     result = registrar.register(contact(1), **phone, cseq=6)
     assert sorted(registrar.contacts(result.aor)) == [
         b"sip:alice@198.51.100.1",
@@ -256,6 +267,7 @@ def test_jitter_only_shortens_and_never_below_the_minimum(asked, jitter, draw):
     granted = rules.granted(asked)
     assert 60 <= granted <= min(asked, 7200)
     assert granted >= min(asked, 7200) * (1 - jitter) - 1 or granted == 60
+    assert rules.granted(60) == 60
 
 
 def test_methods():
@@ -264,6 +276,7 @@ def test_methods():
         methods_mask(b"INVITE,ACK,CANCEL,OPTIONS,BYE,INFO,REFER,NOTIFY,SUBSCRIBE,MESSAGE") == 5951
     )
     assert methods_mask(b"invite") == OTHER_METHOD  # methods are case-sensitive
+    assert methods_mask(b"INVITE, INVITE, DO, QAUTH") == 1 | OTHER_METHOD
     assert methods_mask(b" , ,") == methods_mask(b"") == ALL_METHODS  # it says nothing
     assert methods_mask(b"'; DROP TABLE x; --") == OTHER_METHOD
     assert ALL_METHODS & OTHER_METHOD

@@ -7,6 +7,7 @@ import pytest
 from proxy.errors import LockTimeout
 from proxy.registrar.binding import Binding
 from proxy.registrar.expire import ExpiryHorizon, alone, expire
+from proxy.registrar.layout import PUSH
 from proxy.registrar.lookup import lookup
 from tests.unit.registrar.conftest import AOR, NOW, Registrar
 
@@ -90,7 +91,9 @@ def test_a_permanent_contact(registrar):
 
 
 def test_beside_a_phone_and_in_place_of_itself(registrar):
+    put(registrar, b"sip:over@h2", expires=NOW)
     put(registrar, b"not a URI at all")
+    assert registrar.contacts() == [b"not a URI at all"]
     registrar.register(b"Contact: <sip:phone@h1>")
     put(registrar)
     put(registrar, expires=NOW + 10)
@@ -129,6 +132,9 @@ def test_unreadable_is_overwritten(registrar):
 def test_overtaken_for_ever(registrar):
     assert not registrar.editor.remove(AOR, NOW * 1000)
     registrar.register(b"Contact: <sip:a@h1>")
+    woken = Binding(b"sip:b@h2")
+    woken.later = {PUSH: b"fcm  1"}
+    registrar.editor.add(AOR, woken, NOW, NOW * 1000)
     turns = iter(range(2, 1000))
     registrar.table.overtake = lambda: registrar.register(b"Contact: <sip:a@h1>", cseq=next(turns))
     registrar.table.times = 1000
@@ -136,6 +142,7 @@ def test_overtaken_for_ever(registrar):
         lambda: put(registrar),
         lambda: registrar.editor.remove_contact(AOR, b"sip:a@h1", NOW, NOW * 1000),
         lambda: registrar.editor.mark_silent(AOR, b"sip:a@h1", True, NOW * 1000),
+        lambda: registrar.editor.forget_token(AOR, b"fcm  1", NOW * 1000),
         lambda: registrar.editor.remove(AOR, NOW * 1000),
     ):
         with pytest.raises(LockTimeout):

@@ -100,10 +100,11 @@ def test_a_silent_flow_is_not_the_first(registrar):
 
 def test_expired_ones_are_not_there(registrar):
     registrar.register(b"Contact: <sip:a@h1>;expires=100, <sip:b@h2>;expires=200")
+    registrar.register(b"Contact: <sip:c@h3>, <sip:d@h4>", b"Allow: MESSAGE", call_id=b"c2")
     assert uris(registrar, "INVITE", NOW + 99) == [b"sip:a@h1", b"sip:b@h2"]
     assert uris(registrar, "INVITE", NOW + 100) == [b"sip:b@h2"]
-    assert registered(registrar.table, AOR, NOW + 199)
-    assert not registered(registrar.table, AOR, NOW + 200)
+    assert registered(registrar.table, AOR, NOW + 3_599)
+    assert not registered(registrar.table, AOR, NOW + 3_600)
 
 
 @pytest.mark.parametrize(

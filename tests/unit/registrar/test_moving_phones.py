@@ -70,6 +70,12 @@ def test_a_phone_that_moves_leaves_its_old_contact(registrar):
         assert late.status == 500
 
 
+def test_it_leaves_it_whatever_else_it_registers(registrar):
+    registrar.register(C1 + b";" + INSTANCE)
+    registrar.register(contact(9), C2 + b";" + INSTANCE, cseq=2)
+    assert registrar.contacts() == [b"sip:alice@198.51.100.9", URI2]
+
+
 @pytest.mark.parametrize(
     ("first", "second"),
     [(b"A", b"A;reg-id=1"), (b"A;reg-id=1", b"A"), (b"A", b"B"), (b"A;reg-id=1", b"B;reg-id=1")],
@@ -174,8 +180,8 @@ def test_who_makes_room_in_a_full_record(registrar, when_full, phones, left, pau
             registrar.editor.mark_silent(AOR, URI1[:-1] + b"2", True, (NOW + later) * 1_000)
         result = registrar.register(line, **call, now=NOW + pause * later)
     assert "".join(chr(each[-1]) for each in registrar.contacts()) == left
-    full = (503, b"Retry-After: 7\r\n")
-    assert ((result.status, result.headers) == full) == (number not in left)
+    full = (503, b"Retry-After: 7\r\n", AOR)
+    assert ((result.status, result.headers, result.aor) == full) == (number not in left)
 
 
 @pytest.mark.parametrize("when_full", ["replace", "refuse"])

@@ -84,7 +84,8 @@ def test_a_dead_way_to_a_contact_does_not_take_the_living_one_along(registrar):
         registrar.source = Address.parse(host, 40_000)
         registrar.register(CONTACT, b"Expires: %d" % seconds, call_id=b"c%d" % seconds)
     clock, living = Round(registrar), registrar.bindings()[1]
-    clock.play(6 * INTERVAL, answering=registrar.source.host)
+    sent = clock.play(6 * INTERVAL, answering=registrar.source.host)
+    assert {address.hostport for _, address, _ in sent} == {b"203.0.113.1:40000", living.received}
     assert [each.silent for each in registrar.bindings()] == [True, False]
     clock.now_ms = (NOW + 6_800) * 1_000
     clock.play(6 * INTERVAL, answering=registrar.source.host)
@@ -179,7 +180,8 @@ def test_who_misses_three_is_called_last_until_it_speaks(registrar):
     (ping,) = clock.play(INTERVAL, answering=False)
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == -1
     assert 0 <= clock.now_ms - (registrar.bindings()[0].version >> 16) <= (INTERVAL + 1) * 1_000
-    clock.pings.answered(parse(ping[0]).branch, clock.now_ms)
+    clock.pings.answered(parse(ping[0]).branch, clock.now_ms + 2_000)
+    assert registrar.bindings()[0].version >> 16 == clock.now_ms + 2_000
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == 1000
     clock.play(4 * INTERVAL, answering=False)
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == -1
@@ -203,6 +205,8 @@ def test_who_is_silent_goes_when_its_refresh_is_overdue(registrar):
     assert clock.play(2 * INTERVAL, answering=False) == []
     assert registrar.bindings() == []
     assert registrar.clock.last >> 16 > (NOW + 7120) * 1_000, "as other nodes are told of it"
+    clock.play(2 * INTERVAL)
+    assert clock.pings.silent == clock.pings.silent_before == {}
 
 
 @pytest.mark.parametrize("active", [True, False])
@@ -239,7 +243,9 @@ def test_whose_answer_it_is():
     ours = 299 << 32 | 0x0FFFFF2A
     assert pong_of(answer()) == ours
     assert pong_of(answer(number=b"f" * 8)) == 299 << 32 | 0xFFFFFFFF
+    assert pong_of(answer(b"100")) == 100 << 32 | 0x0FFFFF2A
     assert pong_of(answer().replace(b"Knat", b"Kcat")) == -1
+    assert pong_of(answer().replace(b"SIP/2.0 ", b"BYE sip:")) == -1
     assert {pong_of(answer()[:end]) for end in range(len(answer()))} == {-1, ours}
 
 
@@ -269,3 +275,14 @@ def test_a_record_that_somebody_holds_costs_no_other_phone_its_ping(registrar):
     before = len(clock.play(5 * INTERVAL, answering=False))
     table.arena.unlock(table.stripe_at(table.hash_of(AOR)))
     assert before == 10
+
+
+def test_nor_does_it_keep_answers_from_being_heard(registrar):
+    registrar.register(CONTACT)
+    clock, table = Round(registrar), registrar.table
+    *_, (ping, _, _) = clock.play(6 * INTERVAL, answering=False)
+    table.acquire(table.hash_of(AOR) & table.stripe_mask)
+    assert clock.pings.answered(parse(ping).branch, clock.now_ms)
+    table.arena.unlock(table.stripe_at(table.hash_of(AOR)))
+    clock.play(INTERVAL)
+    assert not registrar.bindings()[0].silent

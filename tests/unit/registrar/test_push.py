@@ -160,7 +160,17 @@ def test_who_asks_is_told_which_services_there_are(phones):
         lines = [line for line in headers.split(b"\r\n") if line.startswith(b"Feature-Caps: ")]
         assert b"|".join(line.removeprefix(b"Feature-Caps: ") for line in lines) == told
     (binding,) = phones.bindings()
-    assert PUSH not in binding.later
+    assert (binding.later.get(PUSH), binding.expires) == (None, NOW + 60), "it is a usual phone"
+
+
+def test_who_asks_is_told_of_its_path_and_its_contact_too(phones):
+    asking = contact(params=b";pn-provider=fcm").replace(b"103", b"103;pn-tok=a")
+    path = b"Path: <sip:edge;lr>\r\nSupported: path"
+    headers = phones.register(asking, path).headers
+    assert headers == (
+        b"Contact: <sip:103;pn-tok=a@10.0.0.7:5060;transport=tcp>;expires=3600\r\n"
+        b'%b\r\nFeature-Caps: *;+sip.pns="fcm"\r\n' % path
+    )
 
 
 def test_who_renews_by_itself_is_told_when(phones):
@@ -272,6 +282,9 @@ def test_each_form_of_tokens_that_linphone_registers(param, prid, call, message)
         (b"apns.dev TEAM123456.a.voip BB:voip", ("apns.dev", "TEAM123456.a.voip", "BB")),
         (b"apns TEAM123456.a.voip AA:remote&BB", ("apns", "TEAM123456.a.voip", "BB")),
         (b"apns org.example.prod AA", ("apns", "org.example", "AA")),
+        (b"apns.dev org.example.prod AA", ("apns", "org.example", "AA")),
+        (b"apns TEAM123456.a.remote&voip BB", ("apns", "TEAM123456.a.voip", "BB")),
+        (b"apns TEAM123456.a.voip AA:remote", ("apns", "TEAM123456.a", "AA")),
         (b"apns TEAM123456.org.example.dev AA", ("apns", "TEAM123456.org.example.dev", "AA")),
         (b"fcm 123456789 c:A_-9", ("fcm", "123456789", "c:A_-9")),
         (b"webpush  https%3A%2F%2Fh%2Fa", ("webpush", "", "https://h/a")),

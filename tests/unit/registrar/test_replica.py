@@ -11,6 +11,7 @@ from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.layout import ALL_CONTACTS, REMOVED
 from proxy.registrar.replica import BindingsCodec, identity
 from proxy.registrar.tombstones import name_of
+from proxy.versions.record_codec import joined
 
 FORM = BindingsCodec()
 MOST_BINDINGS = 255
@@ -72,6 +73,12 @@ def test_a_tombstone_of_all_takes_what_its_node_never_heard_of():
     assert [one.contact for one in decode(both)] == [ALL_CONTACTS, b"sip:b"]
     assert FORM.merge(both, encode([old])) is both
     assert FORM.prune(both, 1, 0, 0, 6) == encode([new])
+    for origin, left in ((1, 1), (2, 2)):  # of one version, the origin says what came first
+        star = encode([binding(ALL_CONTACTS, origin=2, flags=REMOVED)])
+        assert len(decode(FORM.merge(encode([binding(origin=origin)]), star))) == left
+    stale = encode([*decode(everything), old])
+    assert FORM.merge(encode([binding(b"sip:c", 3)]), stale) == everything
+    assert FORM.merge(stale, encode([binding(b"sip:c", 3)])) == everything
     by_hand = encode([binding(ALL_CONTACTS, version=5)])  # that is a contact, and stands for none
     assert len(decode(FORM.merge(encode([old]), by_hand))) == 2
 
@@ -82,6 +89,7 @@ def test_of_two_states_the_version_counts_then_the_origin_then_the_removal():
         encode([binding(version=version, origin=origin, flags=flags, call_id=call_id)])
         for version, origin, flags, call_id in (*states, (2, 2, REMOVED, b"b"))
     ]
+    records.append(encode([binding(version=2, origin=2, flags=REMOVED | 1, call_id=b"b")]))
     for lower, higher in pairwise(records):
         assert FORM.merge(lower, higher) is FORM.merge(higher, lower) is higher
 
@@ -207,6 +215,7 @@ def test_unsound_records_are_refused():
         encode([binding(version=0)]),
         encode([binding(origin=0)]),
         encode([binding(b"")]),
+        encode([binding(), binding(b"sip:second", origin=0)]),
     ):
         assert not FORM.sound(wrong)
 
@@ -230,6 +239,24 @@ def test_pruning_takes_what_ran_out_here_later_what_ran_out_elsewhere():
     assert left(105, 7) == [b"sip:ever", b"sip:gone"]
     assert left(105, 8) == [b"sip:ever"]
     assert FORM.prune(encode([binding(expires=9)]), 1, 10, 5, 0) is None
+
+
+def test_what_a_peers_state_makes_of_ours():
+    """Only where the result has something of both do peers lack it."""
+    form, horizon = BindingsCodec(), (1, 102, 5, 0)
+    old, new, other = (encode([binding(*each)]) for each in ((b"a", 1), (b"a", 2), (b"b", 1)))
+    both = encode([binding(b"a", 2), binding(b"b", 1)])
+    mine, theirs = (encode([binding(origin=origin, expires=100)]) for origin in (1, 2))
+    for ours, told, becomes, mixed in (
+        (other, new, both, True),
+        (new, old, None, False),
+        (old, new, new, False),
+        (old, form.brief(new, form.rest(new)), new, False),
+        (None, mine, None, False),  # it has run out,
+        (None, theirs, theirs, False),  # and that of another node has its grace
+    ):
+        assert (joined(form, ours, told, horizon), form.mixed) == (becomes, mixed)
+    assert [form.names(key) for key in (b"", b"a")] == [False, True]
 
 
 def test_of_too_many_bindings_the_dead_go_first():
@@ -264,9 +291,10 @@ def test_a_union_that_no_slot_would_hold_keeps_the_live_and_the_newest():
 
 def test_later_fields_go_where_their_contact_goes():
     one, two, three = binding(b"sip:1", 5), binding(b"sip:2", 6), binding(b"sip:3", 7)
-    one.later, three.later = {b"colour": b"red"}, {b"colour": b"blue"}
+    one.later, three.later = {b"colour": b"red"}, {b"colour": b"blue" * 100}
     merged = FORM.merge(encode([one, two]), encode([three, binding(b"sip:2", 8)]))
     assert [each.later for each in decode(merged)] == [one.later, {}, three.later]
+    assert FORM.sound(merged)
     without = binding(b"sip:1", 5)  # as a node of 0.1.0 hands it on
     assert decode(FORM.merge(encode([without]), encode([one])))[0].later == one.later
     assert decode(FORM.merge(encode([one]), encode([without])))[0].later == one.later

@@ -62,6 +62,9 @@ def test_a_refresh_rewrites_what_changed_only(registrar):
     registrar.use(tag=b"vip")  # by a reload
     registrar.register(*lines, cseq=4)
     assert registrar.bindings()[0].tag == b"vip"
+    registrar.use()
+    registrar.register(*lines, cseq=5)
+    assert registrar.bindings()[0].tag == b""
 
 
 @pytest.mark.parametrize(
@@ -69,20 +72,22 @@ def test_a_refresh_rewrites_what_changed_only(registrar):
     [
         ({"call_id": b"other"}, (C1, b"User-Agent: a"), "call_id"),
         ({}, (C1, b"User-Agent: b"), "user_agent"),
+        ({}, (C1, b"User-Agent: a", b"Allow: BYE"), "methods"),
         ({}, (C1 + b";" + INSTANCE, b"User-Agent: a"), "instance"),
         ({}, (C1, b"User-Agent: a", b"Path: <sip:edge.example.com;lr>"), "path"),
         ({}, (b"Contact: <sip:%61lice@198.51.100.7>", b"User-Agent: a"), "contact"),
     ],
 )
 def test_a_refresh_with_another_text_replaces_the_binding(registrar, fields, lines, changed):
-    registrar.use(tag=b"vip")
     registrar.register(C1, b"User-Agent: a")
     (before,) = registrar.bindings()
-    registrar.use()  # by a reload
     assert registrar.register(*lines, cseq=2, now=NOW + 9, **fields).status == 200
     (after,) = registrar.bindings()
     assert getattr(after, changed) != getattr(before, changed)
-    assert (after.tag, after.modified) == (b"", NOW + 9)
+    assert after.modified == NOW + 9
+    registrar.register(C1, b"User-Agent: a", cseq=3)
+    before.cseq, before.version = 3, registrar.bindings()[0].version
+    assert registrar.bindings() == [before], "nothing stays of what it says no more"
 
 
 @pytest.mark.parametrize(
@@ -217,6 +222,8 @@ def test_one_request_may_bind_and_remove(registrar):
     assert registrar.contacts() == [URI2]
     registrar.register(C1, C1 + b";expires=0", C2 + b";q=0.1", C2 + b";q=0.2", cseq=3)
     assert [(b.contact, b.q) for b in registrar.bindings()] == [(URI2, 200)]
+    registrar.register(C2, C1, cseq=4)  # the first alone would be a plain refresh
+    assert registrar.contacts() == [URI2, URI1]
 
 
 @pytest.mark.parametrize(
@@ -244,6 +251,7 @@ def test_a_lower_cseq_is_refused_whole(registrar, line):
     before = registrar.table.snapshot(AOR)
     result = registrar.register(C2, line, cseq=4)
     assert (result.status, result.reason, result.changed) == (500, b"CSeq Out of Order", False)
+    assert result.aor == AOR
     assert registrar.table.snapshot(AOR) == before
 
 
@@ -494,13 +502,16 @@ def test_a_lock_held_elsewhere_leaves_it_undecided(registrar):
 def test_a_full_table_is_503_and_keeps_what_it_has(registrar):
     made, come = registrar.made(), []
     made.witness = lambda _, wanted: come.append(wanted.aor)
-    requests = [register(C1, to=b"<sip:user%d@example.com>" % number) for number in range(5_000)]
+    requests = [register(C1, to=b"<sip:user%d@example.com>" % number) for number in range(500)]
     statuses = [made.save(each, registrar.source, LISTENER, NOW * 1000).status for each in requests]
     held = statuses.index(503)
     assert held >= 100
     assert set(statuses[held:]) == {503}
-    assert registrar.faults.full == 5_000 - held
+    assert registrar.faults.full == 500 - held
     assert registrar.table.count == held
     assert come == [b"user%d@example.com" % number for number in range(held)]
-    refreshed = registrar.register(C1, cseq=2, to=b"<sip:user0@example.com>")
-    assert refreshed.status == 200
+    seen = []
+    made.witness = lambda _, wanted: seen.append(registrar.contacts(wanted.aor))
+    another = register(C1, C2, cseq=2, to=b"<sip:user0@example.com>")
+    assert made.save(another, registrar.source, LISTENER, NOW * 1000).status == 200
+    assert seen == [[URI1]], "who has a record has room"

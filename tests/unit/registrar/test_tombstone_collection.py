@@ -79,9 +79,14 @@ def test_then_the_oldest(table):
         bury(table, number)
     graves = TombstoneCollector(table)
     # one walk to see how old they are, one to act
-    assert [graves.tick(0, 10 * CAPACITY) for _ in range(3)] == [0, 10, 0]
+    assert [graves.tick(1, 10 * CAPACITY) for _ in range(2)] == [0, 10]
     assert graves.forgotten == 10
     assert versions(table) == list(range(11, SHARE + 11))
+    for number in range(SHARE + 11, SHARE + 21):  # more come, and it looks at a few at a time
+        bury(table, number)
+    table.commit(b"unreadable@x", 0, b"garbage", NOW, 1)
+    assert walk(graves, 1, limit=5) == 10
+    assert versions(table) == list(range(21, SHARE + 21))
 
 
 def test_what_was_seen_of_a_crowd_that_has_gone_counts_no_more(table):

@@ -7,7 +7,7 @@ import pytest
 from proxy.limits import bounds
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.expire import ExpiryHorizon, alone, expire
-from proxy.registrar.layout import REMOVED, REMOVED_S
+from proxy.registrar.layout import PUSH, REMOVED, REMOVED_S
 from proxy.registrar.lookup import lookup
 from proxy.registrar.replica import BindingsCodec, identity
 from proxy.registrar.tombstones import name_of, tombstone_of
@@ -67,16 +67,23 @@ def test_a_removed_contact_leaves_its_name_and_a_later_version(node):
         lambda node: node.editor.add(AOR, Binding(C1), NOW, NOW * 1_000),
         lambda node: node.editor.mark_silent(AOR, C1, True, NOW * 1_000),
         lambda node: node.editor.remove_contact(AOR, C1, NOW, NOW * 1_000),
+        lambda node: node.editor.remove_contact(AOR, C2, NOW, NOW * 1_000),
+        lambda node: node.editor.remove(AOR, NOW * 1_000),
+        lambda node: node.editor.forget_token(AOR, b"fcm  1", NOW * 1_000),
     ],
 )
 def test_whatever_changes_is_newer_than_all_in_the_record(node, change):
     """Also where the clock is behind that of who has written the rest."""
     node.register(contact(C1))
-    node.register(contact(C2), call_id=b"other", now=NOW + 500)
+    woken = Binding(C2)
+    woken.later = {PUSH: b"fcm  1"}
+    node.editor.add(AOR, woken, NOW, NOW * 1_000)
+    node.register(contact(b"sip:gone@h", b";expires=0"), call_id=b"other", now=NOW + 500)
     before = max(each.version for each in node.bindings())
     node.clock = HybridClock()
     change(node)
     assert max(each.version for each in node.bindings()) > before
+    assert {b"sip:gone@h", b"*"} & set(dead(node)), "and what was removed stays so"
 
 
 def test_a_flow_leaves_instance_and_reg_id(node):
@@ -97,14 +104,16 @@ def test_one_of_two(node):
     assert refresh.headers == b"Contact: <" + C2 + b">;expires=3600\r\n"
     assert (live(node), dead(node), node.table.units) == ([C2], [C1], 1)
     assert node.table.expires_at(AOR) == NOW + REMOVED_S  # before the binding runs out
+    assert [each.origin for each in node.bindings()] == [7, 7]
 
 
 def test_star(node):
     node.register(contact(C1) + b", <" + C2 + b">")
     node.editor.remove_contact(AOR, C1, NOW, NOW * 1_000)
     assert not node.editor.mark_silent(AOR, C1, True, NOW * 1_000)  # nor does that change it
-    node.register(b"Contact: *", b"Expires: 0", cseq=2)
-    assert (live(node), dead(node)) == ([], [b"*"])
+    assert node.register(b"Contact: *", b"Expires: 0").status == 500  # RFC 3261 §10.3-6
+    node.register(b"Contact: *", b"Expires: 0", call_id=b"rebooted")
+    assert [(each.contact, each.origin) for each in node.bindings()] == [(b"*", 7)]
 
 
 def test_contacts_that_made_room(registrar):
@@ -152,8 +161,8 @@ def test_tombstones_are_bounded_and_the_newest_stay(node):
         uri = b"sip:a@192.0.2.1:%d" % (10_000 + number)
         node.register(contact(uri), cseq=2 * number + 1, now=NOW + number)
         node.register(contact(uri, b";expires=0"), cseq=2 * number + 2, now=NOW + number)
+        assert len(dead(node)) == min(number + 1, bounds.REMOVED_CONTACTS)
     left = dead(node)
-    assert len(left) == bounds.REMOVED_CONTACTS
     assert b"sip:a@192.0.2.1:%d" % (10_000 + many - 1) in left
     assert b"sip:a@192.0.2.1:10000" not in left
 
@@ -173,6 +182,12 @@ def test_what_an_operator_removes(node):
     assert not node.editor.remove(AOR, NOW * 1000)
     highest = max(each.version for each in node.bindings())
     assert highest > added.version
+
+
+def test_a_flow_that_an_operator_replaces_does_not_come_back(node):
+    node.register(contact(C1, FLOW))
+    node.editor.add(AOR, Binding(C1), NOW, NOW * 1000)
+    assert (live(node), dead(node)) == ([C1], [b"<urn:uuid:a>\x001"])
 
 
 def test_the_sweep_takes_them_when_nobody_can_bring_them_back(node):

@@ -3,10 +3,12 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass
+from datetime import date
+from math import inf
 from pathlib import Path
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from sqlalchemy.dialects import mysql
 
@@ -80,6 +82,8 @@ def reader() -> RowReader:
     st.integers(0, 0x7FFF),
     st.integers(0, 2**62),
 )
+@example([b"\0\xe9\0"] * 7, 5, 2**31 - 1, 2, 1)
+@example([b"a"] * 7, 0, 0, 0, 1)
 def test_a_binding_comes_back_from_its_row(texts, q, number, flags, version):
     binding = Fresh.binding(texts[0], version)
     binding.call_id = texts[1] or b"x"
@@ -93,6 +97,7 @@ def test_a_binding_comes_back_from_its_row(texts, q, number, flags, version):
     binding.later = {b"since": b"99", texts[5][:255]: texts[6]}
     row = location_row(AOR, binding, 7, as_time)
     assert "\0" not in "".join(json.loads(row["kv_store"]).values()), "OpenSIPS refuses it"
+    assert row["kv_store"].isascii()
     for column, width in WIDTHS.items():
         assert row[column] is None or len(row[column]) <= width
     row["q"] = row["q"] and round(row["q"], 2)  # as the column has it
@@ -128,6 +133,8 @@ def test_a_row_is_what_opensips_would_have_written():
         "attr": None,
         "kv_store": '{"_v":"0000000000000005","_on":"2"}',
     }
+    binding.methods = 2**32 - 2
+    assert location_row(AOR, binding, 7, as_time)["methods"] == 2**31 - 2, "the column has a sign"
     columns = {name: location.c[name].type.length for name in WIDTHS}
     assert columns == {**WIDTHS, "contact": None}
 
@@ -160,20 +167,31 @@ def test_a_domain_is_the_same_however_it_is_written():
 def test_every_address_of_record_comes_back(key):
     row = location_row(key, Fresh.binding(), 7, as_time)
     assert reader().aor(row) == key
+    assert "@" not in (row["domain"] or "")
 
 
-@given(
-    st.text(max_size=50)
-    | st.sampled_from(
-        ["{", '{"_v":"', f'{{"_v":"{"z" * 16}"}}', "[]", '{"_v":5}', '{"_v":"zz"}', '{"_q":"x"}']
-    )
-)
-def test_nothing_in_kv_store_upsets_the_reader(kv_store):
+ODD_TEXTS = [
+    "{",
+    '{"_v":"',
+    f'{{"_v":"{"z" * 16}"}}',
+    "[]",
+    '{"_v":5}',
+    '{"_v":"zz"}',
+    '{"_q":"x"}',
+]
+ODD_TEXTS += [json.dumps({"_st": 5, "_la": later}) for later in ("{", '{"a":1}', "\5ab", "€")]
+
+
+@given(st.lists(st.text(max_size=50), max_size=1))
+@example(ODD_TEXTS)
+def test_nothing_in_kv_store_upsets_the_reader(texts):
     row = location_row(AOR, Fresh.binding(), 7, as_time)
-    row |= {"kv_store": kv_store, "methods": "x", "q": None, "cseq": None, "expires": -5}
-    _, binding = reader().binding(row)
-    assert binding.contact == b"sip:a@b"
-    assert isinstance(parse_key_values(kv_store), dict)
+    row |= {"methods": "x", "q": None, "cseq": None, "expires": -5, "last_modified": "-5"}
+    for row["kv_store"] in texts:
+        _, binding = reader().binding(row)
+        assert (binding.contact, binding.later, binding.modified) == (b"sip:a@b", {}, 0)
+        assert isinstance(parse_key_values(row["kv_store"]), dict)
+        assert kept_of(row).attr is None
 
 
 @pytest.mark.parametrize(
@@ -183,6 +201,9 @@ def test_nothing_in_kv_store_upsets_the_reader(kv_store):
         ("expires", [(None, 0), (-5, 0), ("7", 7), ("soon", 1), (2**40, 2**32 - 1)]),
         ("cseq", [(None, 0), (-5, 0), ("7", 7), ("soon", 0), (2**40, 2**31 - 1)]),
         ("methods", [(None, 2**32 - 1), (5, 5), (-1, 0)]),
+        ("expires", [(inf, 1), (date(2030, 1, 1), 1)]),
+        ("cseq", [(inf, 0), (date(2030, 1, 1), 0)]),
+        ("q", [(inf, -1)]),
         ("q", [(None, -1), ("x", -1), (-1.0, -1), (0, 0), ("0.25", 250), (1, 1_000), (1.01, -1)]),
         ("user_agent", [(None, b""), (b"\xff", b"\xff"), ("Zoë", "Zoë".encode()), (5, b"5")]),
     ],
@@ -199,6 +220,7 @@ def test_a_row_of_opensips_behind_nat(user):
     row |= {"kv_store": None, "domain": None, "flags": 4}  # which mean something to it alone
     flagged = reader().binding({**row, "cflags": "OTHER NAT"})[1]
     assert flagged.flags == BEHIND_NAT
+    assert reader().binding({**row, "cflags": "NO_NAT"})[1].flags == 0
     row["received"] = f"sip:{user}203.0.113.1:99;transport=udp"
     row["sip_instance"] = '"<urn:uuid:1>"'
     key, binding = reader().binding(row)
@@ -230,6 +252,7 @@ def test_contacts_that_look_alike_have_numbers_of_their_own():
     last, first = contact_ids(b"a@b", [(b"sip:13085", b""), (b"sip:38488", b"")])
     assert (last & 0x3FFF, first & 0x3FFF) == (0x3FFF, 0)
     assert last >> 14 == first >> 14
+    assert len(set(contact_ids(b"a@b", [(b"sip:1", b"")] * 3))) == 3, "flows may share a contact"
 
 
 @pytest.mark.parametrize(
@@ -305,6 +328,16 @@ def test_columns_of_opensips_alone_come_back():
         assert another["attr"] is None
 
 
+def test_each_contact_keeps_its_own_columns():
+    kept = KeptParts()
+    rows = [location_row(AOR, Fresh.binding(b"sip:%d" % n), n, as_time) for n in range(3)]
+    for row in rows:
+        kept.note(AOR, row | {"attr": row["contact"]})
+    kept.note(AOR, rows[2] | {"attr": ""})
+    kept.restore(AOR, rows)
+    assert [row["attr"] for row in rows] == ["sip:0", "sip:1", None]
+
+
 @pytest.mark.parametrize(
     ("theirs", "flags", "end"),
     [
@@ -319,6 +352,8 @@ def test_nothing_but_what_opensips_has_said_is_added_to_a_row(theirs, flags, end
     binding.flags = flags
     row = location_row(AOR, binding, 7, as_time)
     kept.note(AOR, row | {"kv_store": None} | theirs)
+    binding.flags = 0
+    kept.restore(AOR, [location_row(AOR, binding, 7, as_time)])  # it was written with others before
     again = dict(row)
     kept.restore(AOR, [again])
     assert again["kv_store"].endswith(end)
@@ -359,8 +394,8 @@ def test_what_a_column_would_lose_is_kept_beside_it(value, is_whole):
     binding = Fresh.binding()
     binding.user_agent = value
     row = location_row(AOR, binding, 7, as_time)
-    row["user_agent"] = row["user_agent"].rstrip(" ")
-    assert reader().binding(row)[1].user_agent == value
+    for column in (text, text.rstrip(" ")):
+        assert reader().binding(row | {"user_agent": column})[1].user_agent == value
     assert "\\u0000" not in row["kv_store"]
     assert '", "' not in row["kv_store"], "OpenSIPS writes it without blanks"
 
@@ -369,6 +404,7 @@ def test_a_phone_without_q_has_none_in_its_row():
     binding = Fresh.binding()
     binding.q = -1
     row = location_row(AOR, binding, 7, as_time)
+    assert "_q" not in row["kv_store"]
     empty = ("methods", "sip_instance", "socket", "path", "received", "cflags")
     assert (row["q"], *(row[name] for name in empty)) == (-1.0, *[None] * 6)
 
@@ -539,6 +575,15 @@ def test_rows_for_an_opensips_that_does_without_domains(home, domain, name):
     assert found is not None
     (row,) = found.rows
     assert (row["domain"], row["contact_id"]) == (domain, contact_id(name, b"sip:1"))
+    gone = difference(AOR, None, [removed()], str, by_call_id=False, home=home)
+    assert gone is not None
+    assert gone.deleted == {row["contact_id"]: 5, former_id(AOR, b"sip:1"): 5}
+
+
+def test_where_call_ids_tell_contacts_apart_they_number_the_rows():
+    found = difference(AOR, None, [bound()], str, by_call_id=True)
+    assert found is not None
+    assert found.known == KnownRows((contact_id(AOR, b"sip:1", b"call"), 5))
 
 
 KNOWN, TOLD = KnownRows((ONE, 5, TWO, 9)), KnownRows((), told=7)
@@ -556,6 +601,8 @@ REMOVED_ROWS = {ONE: 7, FORMER: 7}
         (KnownRows((ONE, 5)), [GONE], ([], REMOVED_ROWS, [GONE], TOLD)),
         (None, [GONE], ([], REMOVED_ROWS, [GONE], TOLD)),  # others may have written it
         (TOLD, [GONE], None),  # the database has been told
+        (None, [removed(b"", 7)], ([], {}, [removed(b"", 7)], TOLD)),  # a flow names no contact
+        (KnownRows((), told=3), [removed(b"sip:2", 3), GONE], ([], REMOVED_ROWS, [GONE], TOLD)),
         (KnownRows((TWO, 9), told=7), [GONE], ([], {TWO: 9}, [], TOLD)),
         # a flow of the phone goes on at this contact
         (

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import pytest
+
+from proxy.errors import ShmError
 from proxy.shm.event_file import SMALLEST
 from proxy.tracing.kept_messages import KeptMessage, KeptMessages
 
@@ -23,3 +26,5 @@ def test_a_long_message_is_kept_as_far_as_there_is_room():
     kept.keep(KeptMessage(1, b"192.0.2.1:5060", b"192.0.2.2:5060", b"x" * 300, b"I" * 9_000))
     sides = b"192.0.2.1:5060", b"192.0.2.2:5060"
     assert kept.of_call(b"x" * 300, 3) == [KeptMessage(1, *sides, b"x" * 255, b"I" * 8_192)]
+    with pytest.raises(ShmError):
+        KeptMessage.decode(b"cut off")

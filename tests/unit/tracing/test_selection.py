@@ -84,6 +84,11 @@ def test_a_message_is_wanted_if_all_is_so(filters, wanted):
     assert selection(**filters).wanted(message(), PHONE) == (8 if wanted else 0)
 
 
+def test_an_address_is_the_same_however_it_is_written():
+    phone = address_of(b"2001:db8::7", 5060).sockaddr
+    assert selection(ip="2001:DB8:0::7").wanted(message(), phone) == 8
+
+
 def test_the_dialled_number_finds_a_call_too():
     dialled = message("INVITE sip:4930333@example.com SIP/2.0")
     for number in ("4930333", "4930222"):
@@ -115,12 +120,15 @@ def test_what_cannot_be_read_is_nobodys():
     assert selection(caller="4930111").wanted(odd, PHONE) == 0
 
 
-@pytest.mark.compiled  # to reach a bound takes plain Python long
 def test_calls_are_remembered_to_a_bound_and_past_a_change():
     traced = selection(ip="192.0.2.1")
-    for call in range(TRACED_CALLS + 5):
-        traced.wanted(message(call=f"c{call}"), PHONE)
+    traced.wanted(message(call="oldest"), PHONE)
+    traced.calls.update(dict.fromkeys(range(TRACED_CALLS - 2), 8))
+    for call in ("last", "one-more"):
+        traced.wanted(message(call=call), PHONE)
     assert len(traced.calls) == TRACED_CALLS
+    found = [traced.wanted(message(call=call), CARRIER) for call in ("oldest", "last", "one-more")]
+    assert found == [0, 8, 8]
     kept, ended = selection(ip="192.0.2.1"), Selection([Trace(4, "two", "", 1, ip="192.0.2.1")])
     for after in (kept, ended):
         after.inherit(traced)
@@ -148,3 +156,7 @@ def test_one_call_for_several_traces():
         [one, Trace(3, "d", "", ip="192.0.2.12"), Trace(4, "e", "", callee="4930222")]
     )
     assert [later.wanted(message(), side) for side in (PHONE, CARRIER)] == [2 | 16, 2 | 8 | 16]
+    last = Selection([every, one, Trace(3, "d", "", ip="192.0.2.12"), Trace(5, "f", "", ip="::1")])
+    last.inherit(later)
+    assert last.wanted(message(), address_of(b"192.0.2.99", 5060).sockaddr) == 1 | 2 | 8
+    assert last.wanted(b"INVITE what is this", PHONE) == 1
