@@ -27,6 +27,7 @@ class Witness:
 
 def expired(aor: bytes, binding: Binding) -> Event:
     """A registration that has run out."""
-    source = binding.received or binding.contact.rpartition(b"@")[2].partition(b";")[0]
+    named = binding.contact.partition(b":")[2].rpartition(b"@")[2].partition(b";")[0]
+    source = binding.received or named
     agent = binding.user_agent
     return Event(EventKind.EXPIRED, binding.expires * 1_000, aor, source=source, phrase=agent)

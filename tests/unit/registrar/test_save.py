@@ -428,8 +428,11 @@ def test_who_remembers_hears_of_it_before_it_is_so(registrar):
     ]
 
 
-def test_the_history_tells_where_a_phone_was_that_ran_out():
-    binding = Binding(b"sip:alice@192.0.2.7:5062;ob")
+@pytest.mark.parametrize(
+    "uri", [b"sip:alice@192.0.2.7:5062;ob", b"sip:192.0.2.7:5062", b"sips:192.0.2.7:5062;ob"]
+)
+def test_the_history_tells_where_a_phone_was_that_ran_out(uri):
+    binding = Binding(uri)
     binding.expires, binding.user_agent = NOW, b"desk"
     for binding.received, source in (
         (b"", b"192.0.2.7:5062"),
