@@ -8,6 +8,9 @@ is as old as that and unknown is answered as if it had expired, and the phone ge
 Any process may die between any two stores. The order of the stores is such that a nonce then has
 been used more often, never less often, than it was.
 
+When the clock is put back, every new nonce is older than all that is known here, and nobody could
+log in until it has caught up. So what lies more than a minute ahead is forgotten.
+
 `nonces.table` holds what nonces were used for: a header with the time it was made, then sets of
 512 bytes. A set is a line with a robust lock, the time of the youngest nonce that has lost its
 place here (u64, ms) and how many did while they were good (u64), then ten places of 40 bytes:
@@ -58,6 +61,7 @@ _BORN_AT = layout.OWN_WORDS  # the header's own word
 _ALL = 0xFFFFFFFFFFFFFFFF
 _TOP = 0xFFFFFFFF
 _ONE = 1
+_AHEAD_S = 60  # more than a sibling's clock leads, or a worker's lags
 _REPEAT = REPEAT_SECONDS
 _ACCEPTED = ACCEPTED
 _REPLAYED = REPLAYED
@@ -121,12 +125,16 @@ class NonceTable:
 
         The same request again (`twin` says so) within the time of retransmissions is accepted.
         """
-        if issued_ms < self.born_ms:
+        if issued_ms < self.born_ms and issued_ms < self._born_by(now_s):
             return _FORGOTTEN_NONCE
         set_at = self._set_at(serial)
         self._acquire(set_at)
         try:
-            return self._use(set_at, serial, issued_ms, nc, twin, now_s)
+            verdict = self._use(set_at, serial, issued_ms, nc, twin, now_s)
+            if verdict == _FORGOTTEN_NONCE:
+                self._forget_future(set_at, now_s)
+                return self._use(set_at, serial, issued_ms, nc, twin, now_s)
+            return verdict
         finally:
             self.arena.unlock(set_at)
 
@@ -167,6 +175,13 @@ class NonceTable:
     def close(self) -> None:
         """Unmap."""
         self.arena.close()
+
+    def _born_by(self, now_s: int) -> int:
+        """When the table was made; 0 for good, once that has been found to be in the future."""
+        if self.born_ms > (now_s + _AHEAD_S) * 1000:
+            self.arena.put_u64(_BORN_AT, 0)
+        self.born_ms = self.arena.u64(_BORN_AT)
+        return self.born_ms
 
     # -- inside, the set's lock held ---------------------------------------------------------------
 
@@ -244,6 +259,15 @@ class NonceTable:
         self.arena.put_u64(at + _TWIN, twin)
         self.arena.put_u64(at, serial)  # here the new one has been used
         return _EVICTING if evicting else _ACCEPTED
+
+    def _forget_future(self, set_at: int, now_s: int) -> None:
+        latest_ms = (now_s + _AHEAD_S) * 1000
+        if self.arena.u64(set_at + _FORGOTTEN) > latest_ms:
+            self.arena.put_u64(set_at + _FORGOTTEN, 0)
+        for place in range(_PLACES):
+            at = set_at + _PLACES_AT + place * _PLACE
+            if self.arena.u64(at + _ISSUED) > latest_ms:
+                self.arena.put_u64(at, 0)
 
     def _oldest(self, set_at: int) -> int:
         """A free place, else that of the nonce that was issued first."""

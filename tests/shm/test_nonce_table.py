@@ -104,6 +104,20 @@ def test_older_than_the_table_counts_as_used():
     assert fresh().use(7, NOW_MS - 2, 1, 1, NOW) == FORGOTTEN
 
 
+@pytest.mark.parametrize(("born", "used"), [(NOW_MS, 0), (0, PLACES), (0, PLACES + 1)])
+@pytest.mark.parametrize(("back_s", "verdict"), [(60, FORGOTTEN), (62, ACCEPTED)])
+def test_a_clock_that_is_put_back_locks_nobody_out_for_more_than_a_minute(
+    born, used, back_s, verdict
+):
+    table, now = NonceTable.create(None, 1, LIFETIME_MS, born), NOW - back_s
+    other = NonceTable.over(table.arena)
+    for number in range(used):
+        table.use(number + 100, NOW_MS - used + number, 1, 1, NOW)
+    for twin, found in ((1, verdict), (2, verdict or REPLAYED)):
+        assert {table.use(each + 1, now * 1000, 1, twin, now) for each in range(PLACES)} == {found}
+    assert (other.use(77, NOW_MS - 999, 1, 1, NOW) == FORGOTTEN) == (verdict == FORGOTTEN)
+
+
 def test_a_restart_remembers(tmp_path):
     path = str(tmp_path / "nonces.table")
     table = NonceTable.create(path, 100, LIFETIME_MS, NOW_MS)
