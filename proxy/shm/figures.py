@@ -12,7 +12,8 @@ class Figures:
 
     def __init__(self, words: NamedWords, names: Iterable[str]) -> None:
         self._arena = words.arena
-        self._places = {name: words.enter(name.encode()) for name in names}
+        in_use = [name.encode() for name in names]
+        self._places = {name.decode(): words.enter(name, in_use) for name in in_use}
 
     def count(self, name: str, by: int) -> None:
         """Add to a figure; KeyError for a name that is not configured."""

@@ -6,6 +6,7 @@ compare-and-swap, and stays until there is no free place for another.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final
 
 from proxy.shm import layout
@@ -45,15 +46,21 @@ class NamedWords:
 
     def find(self, name: bytes) -> int:
         """Where the word of a name is; 0: it has none."""
-        wanted = mix(fnv1a(name, 0)) or 1
+        wanted = _hash_of(name)
         return next((at + 8 for at in self._names if self.arena.u64(at) == wanted), 0)
 
-    def enter(self, name: bytes) -> int:
-        """The same; it gets a free place, or takes over the least word there is."""
-        while True:
-            at = self.find(name)
-            if at:
-                return at
-            free = (at + 8 for at in self._names if self.arena.u64(at) == 0)
-            at = next(free, 0) or min(self.words(), key=self.arena.u64)
-            self.arena.swap_u64(at - 8, self.arena.u64(at - 8), mix(fnv1a(name, 0)) or 1)
+    def enter(self, name: bytes, in_use: Collection[bytes] = ()) -> int:
+        """The same; it gets the first free place, or that of the least word of no name `in_use`."""
+        arena = self.arena
+        while not (found := self.find(name)):
+            wanted, kept = _hash_of(name), {*map(_hash_of, in_use)}
+            places = [(arena.u64(at + 8), arena.u64(at), at) for at in self._names]
+            if all(held != wanted for _, held, _ in places):
+                word, held, at = min(place for place in places if place[1] not in kept)
+                arena.swap_u64(at + 8, word, 0)
+                arena.swap_u64(at, held, wanted)
+        return found
+
+
+def _hash_of(name: bytes) -> int:
+    return mix(fnv1a(name, 0)) or 1

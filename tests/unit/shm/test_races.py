@@ -357,6 +357,15 @@ def test_two_who_begin_at_once_give_a_gateway_one_row_and_count_its_failures_tog
         assert table.codes(rows[0]) == {503: 2, 486: 2}
 
 
+def test_names_that_are_entered_at_once_have_a_word_each():
+    def enter(*names: bytes) -> Act:
+        return lambda words: {name: words.enter(name) for name in names}
+
+    for acts in ((enter(b"a"), enter(b"b")), (enter(b"a", b"b"), enter(b"a", b"b"))):
+        for words, *got in meetings(lambda: NamedWords.create(None, 4), *acts):
+            assert got == [{name: words.find(name) for name in each} for each in got]
+
+
 def done(table: Any, *acts: Act) -> Any:
     """The table, after that."""
     for act in acts:

@@ -22,6 +22,15 @@ def test_processes_count_together_and_other_names_change_nothing():
     assert Figures(words, names).values() == dict.fromkeys(names, 0) | {names[7]: 3_000}
 
 
+def test_new_names_take_the_places_of_old_ones_however_many_there_have_been():
+    words = NamedWords.create(None, 4)
+    for number in range(1, 9):
+        figures = Figures(words, [f"new{number}", "idle", f"other{number}"])
+        figures.count(f"new{number}", 5)
+        figures.count(f"other{number}", 7)
+        assert figures.values() == {f"new{number}": 5, "idle": 0, f"other{number}": 7}
+
+
 def test_a_policy_counts(tmp_path):
     script, settings = tmp_path / "policy.py", tmp_path / "sipherd.toml"
     script.write_text(
