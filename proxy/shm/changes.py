@@ -27,7 +27,8 @@ overtaken and compares everything.
 A unit that was claimed and is not filled for 20 ms is given up by the reader (state 3, by
 compare-and-swap). If its writer was only stopped, its own swap fails and it appends anew. If it
 died, it held its stripe's lock: who takes that over notes the whole stripe. So a kill at any
-instruction loses no change: `tests/shm/test_changes.py` tries each.
+instruction loses no change: `tests/shm/test_changes.py` tries each. One that was stopped for a
+whole round of the ring makes every reader compare everything.
 
 Readers say how far they are *done*: the storage process, up to where the database has it.
 """
@@ -139,11 +140,13 @@ class ChangeRing:
                 self.arena.put(at + _KEY, key)
             else:
                 self._put_long(position, key)
-            if held != (position << _STATES | _SKIPPED) and self.arena.swap_u64(
+            if held >> _STATES < position and self.arena.swap_u64(
                 at, held, position << _STATES | _PUBLISHED
             ):  # here the note begins to exist
                 self.noted = position + units
                 return position + units
+            if self.arena.u64(_HEAD_AT) > position + self.units:
+                break  # it stood still for a whole round, and may have written over others' notes
         return self._lose()
 
     def _put_long(self, position: int, key: bytes) -> int:

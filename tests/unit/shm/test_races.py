@@ -557,6 +557,31 @@ def test_a_note_that_was_given_up_is_made_anew(key):
     assert moment > 4
 
 
+@pytest.mark.parametrize("key", [b"alice", b"a" * 60])
+def test_a_writer_who_stands_still_for_a_whole_round_loses_no_note_unnoticed(key):
+    """Neither its own, nor those that stand in its place by now."""
+    for moment in itertools.count(1):
+        ring = ChangeRing.create(units=64)
+        reader, found = ChangeReader(ring), []
+
+        def go_round(ring: Any = ring, reader: Any = reader, found: Any = found) -> None:
+            for number in range(64):
+                ring.note(1, b"%d" % number)
+                if number < 60:
+                    found += reader.take(9, number * PATIENCE_MS)
+
+        writer = ChangeRing.over(ring.arena)
+        arena = interrupted(writer, ("",), moment)
+        arena.interrupt = go_round
+        writer.note(5, key)
+        if arena.left > 0:
+            break
+        for number in range(64, 70):
+            found += reader.take(9, number * PATIENCE_MS)
+        assert reader.overrun or len({change.key for change in found}) == 65
+    assert moment > 4
+
+
 @pytest.mark.parametrize("story", ["the first joins", "another joins", "the last leaves"])
 def test_the_sweep_of_profiles_leaves_alone_who_is_just_joining(story):
     """It sees a place that is claimed, or a group without a key, and then waits for the lock."""
