@@ -30,7 +30,7 @@ def vouch(table: Table, now: float) -> None:
 
 
 def resume(table: Table, now: float) -> None:
-    """The same before anybody uses a table: a power cut may have cost its newest pages."""
+    """The same before anybody uses a table: a power cut or damage may have cost records."""
     if not _survived(table):
         table.arena.put_u64(_SINCE, 0)
     vouch(table, now)
@@ -58,4 +58,4 @@ def farewell_of(table: Table) -> tuple[int, int]:
 
 def _survived(table: Table) -> bool:
     loaded = table.loaded
-    return loaded is None or loaded.was_clean or loaded.same_boot
+    return loaded is None or ((loaded.was_clean or loaded.same_boot) and not loaded.dropped)

@@ -53,6 +53,17 @@ def test_a_power_cut_counts_once(lasting):
     assert whole_since(table) == 200_500, "the storage process that begins anew changes nothing"
 
 
+def test_a_record_that_was_dropped_as_damaged_has_not_ended(lasting):
+    """So its row in the database brings it back, instead of being deleted."""
+    table = lasting()
+    assert table.commit(b"alice", 0, b"record", 0, 1)
+    leave(table, 5, 120)
+    table.arena.put(table.slabs.follow(table.bucket_at(table.hash_of(b"alice"))) + 40, b"?")
+    table.close(clean=True)
+    table = lasting(now=200)
+    assert (table.count, whole_since(table), farewell_of(table)) == (0, 200_000, (0, 0))
+
+
 def test_a_table_of_another_size_goes_on_with_it(lasting):
     table = lasting()
     leave(table, 5, 120)
