@@ -164,7 +164,8 @@ class Event(NamedTuple):
     def repeats(self, before: Event) -> bool:
         """Whether it is the same thing again; no call that was answered is."""
         return (
-            self[:1] + self.names[:3] == before[:1] + before.names[:3]
+            (self.kind, self.who, self.other) == (before.kind, before.who, before.other)
+            and without_port(self.source) == without_port(before.source)
             and self.code == before.code != 200
             and (self.refuser, self.phrase) == (before.refuser, before.phrase)
             and 0 <= self.at_ms - before.at_ms < REPEATS_MS

@@ -168,6 +168,16 @@ def test_what_repeats_itself_is_the_same_in_all_that_matters():
     assert history.add(answered._replace(at_ms=answered.at_ms + 1, call_id=b"another@x"))
 
 
+def test_one_name_in_two_domains_is_two_phones():
+    """Also behind one address, as those of two customers are behind an edge proxy."""
+    history = History.create(None, SMALLEST)
+    for domain in (b"one.example", b"two.example"):
+        phone = Event(EventKind.REGISTERED, NOON, b"100@" + domain, source=b"192.0.2.1:5060")
+        busy = call(len(history.find(ALICE, 9)), other=b"200@" + domain, code=486)
+        assert [history.add(phone), history.add(busy)] == [True, True]
+        assert history.find(phone.who, 9) + history.find(busy.other, 9) == [phone, busy]
+
+
 def test_a_user_finds_what_was_done_under_another_name_of_his():
     history = History.create(None, SMALLEST)
     event = call(1, who=b"4930333@example.com", account=ALICE, transferred_by=b"carol@example.com")
