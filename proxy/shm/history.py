@@ -187,7 +187,8 @@ class History(EventFile):
         position, before = earlier
         if not event.is_known_as(before):
             at, arena = self.ring.at(position), self.ring.arena
-            arena.put_u32(at + UNTIL_AT, (event.at_ms - before.at_ms) // 1_000)
+            last_ms = max(event.last_ms, before.last_ms)
+            arena.put_u32(at + UNTIL_AT, (last_ms - before.at_ms) // 1_000)
             arena.put_u32(at + TIMES_AT, before.times + event.times)
         return False
 

@@ -178,6 +178,16 @@ def test_one_name_in_two_domains_is_two_phones():
         assert history.find(phone.who, 9) + history.find(busy.other, 9) == [phone, busy]
 
 
+def test_a_repetition_that_is_told_late_leaves_the_last_time_alone():
+    """Calls are told when they have ended, with the time at which they began."""
+    history = History.create(None, SMALLEST)
+    for number in (0, 50, 20):
+        history.add(call(number, code=487))
+    assert history.find(ALICE, 9) == [call(0, code=487, times=3, until_s=50)]
+    history.add(call(30, code=487, times=2, until_s=40))
+    assert history.find(ALICE, 9) == [call(0, code=487, times=5, until_s=70)]
+
+
 def test_a_user_finds_what_was_done_under_another_name_of_his():
     history = History.create(None, SMALLEST)
     event = call(1, who=b"4930333@example.com", account=ALICE, transferred_by=b"carol@example.com")
