@@ -177,10 +177,13 @@ class History(EventFile):
 
     def add(self, event: Event) -> bool:
         """Keep an event; False if it is one that is known, or counts as a repetition of one."""
+        body = event.encode()
+        if len(body) >= FIXED.size + LONGEST:  # a text may have been cut
+            event = Event.decode(body)
         earlier = self.earlier(event)
         if earlier is None:
             buckets = [bucket_of(name) for name in event.found_by]
-            self.ring.append(event.encode(), *buckets)
+            self.ring.append(body, *buckets)
             if event.thread:
                 self._string(self.ring.newest(buckets[0]), event.thread)
             return True
@@ -235,6 +238,7 @@ class History(EventFile):
     def find(self, text: bytes, most: int) -> list[Event]:
         """The last events of a phone, a number, an address or a Call-ID, the newest first."""
         found: list[Event] = []
+        text = text[:LONGEST]
         for bucket in dict.fromkeys(map(bucket_of, (stem(text), without_port(text)))):
             found += islice(self._about(bucket, text), most)
         return sorted(found, key=lambda event: event.last_ms, reverse=True)[:most]

@@ -188,6 +188,15 @@ def test_a_repetition_that_is_told_late_leaves_the_last_time_alone():
     assert history.find(ALICE, 9) == [call(0, code=487, times=5, until_s=70)]
 
 
+def test_texts_that_are_cut_are_found_and_known_again():
+    history = History.create(None, SMALLEST)
+    long = call(1, call_id=b"c" * 130 + b"@x", code=403, phrase=b"p" * 130)
+    again = long._replace(at_ms=NOON + 3_000, call_id=b"another@x")
+    assert [history.add(each) for each in (long, long, again)] == [True, False, False]
+    assert [event.times for event in history.find(long.call_id, 9)] == [2]
+    assert long.is_about(long.call_id), "a call that is still up"
+
+
 def test_a_user_finds_what_was_done_under_another_name_of_his():
     history = History.create(None, SMALLEST)
     event = call(1, who=b"4930333@example.com", account=ALICE, transferred_by=b"carol@example.com")
