@@ -293,24 +293,29 @@ def test_who_asks_by_stun_hears_where_it_comes_from() -> None:
 def test_what_a_socket_does_not_take_at_once_comes_later_and_whole() -> None:
     """Also to who has closed its half meanwhile: the connection ends behind it."""
     with harness(unsent_bytes=40_000_000) as server, server.call() as phone:
+        phone.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 200_000)  # and it does not grow
         phone.sendall(REQUEST % (1, 1))
         server.turns()
         source, body = again(server.workers.messages[0][0]), bytes(50_000)
         for _ in range(200):
             server.send(source, (ANSWER % (1, 1)).replace(b": 0\r\n", b": 50000\r\n") + body)
-            server.turns(1)
+            server.loop.tick([])
         (connection,) = server.loop.connections.values()
+        said, has_ended, waiting = 0, False, len(connection.unsent)
+        while len(connection.unsent) == waiting:
+            said += len(phone.recv(1 << 16))
+            server.loop.tick(events_of(server.loop.poll_fd, 0.0))
         assert connection.unsent
         phone.shutdown(socket.SHUT_WR)
         server.turns()
         phone.setblocking(False)
-        said, has_ended = 0, False
         for _ in range(20_000):
             try:
                 data = phone.recv(1 << 20)
                 said, has_ended = said + len(data), not data
             except BlockingIOError:
                 server.turns(1)
+                assert connection.unsent or connection.state == CLOSED
             if has_ended:
                 break
         each = len(ANSWER % (1, 1)) + 4 + len(body)
@@ -571,7 +576,7 @@ def test_who_will_never_answer_gives_requests_back_at_once() -> None:
         assert not server.loop.connections, "nor does it read"
 
 
-@pytest.mark.parametrize("notices", ["reading", "writing"])
+@pytest.mark.parametrize("notices", ["reading", "writing", "going on"])
 def test_a_connection_that_is_reset_waits_for_no_answers(notices: str) -> None:
     with harness() as server, server.call() as phone:
         phone.sendall(REQUEST % (1, 1))
@@ -582,6 +587,9 @@ def test_a_connection_that_is_reset_waits_for_no_answers(notices: str) -> None:
         if notices == "writing":
             events = []
             server.send(again(server.workers.messages[0][0]), REQUEST % (2, 2))
+        elif notices == "going on":
+            (connection,) = server.loop.connections.values()
+            connection.unsent, events = b"the rest", [select.EPOLLOUT << 32 | connection.fd]
         server.loop.tick(events)
         assert not server.loop.connections
         assert server.workers.unsent == [REQUEST % (2, 2)] * (notices == "writing")
@@ -611,6 +619,8 @@ def test_a_closed_connection_holds_nothing():
         server.loop.close(connection, "it does not read")
         assert (connection.unfinished(), connection.unsent, connection.output) == (0, b"", b"")
         assert phone.recv(99) == b"", "nothing overtakes what waits"
+        server.loop.timers.fire_due(server.loop.now + 21)
+        assert server.loop.timers.next_deadline() is None
         phone.close()
 
 

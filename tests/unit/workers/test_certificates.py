@@ -1,4 +1,4 @@
-"""Whom connections that we open trust, and who may prove himself to us."""
+"""Whom connections trust, and what their process sees to: certificates, bans and workers."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ from proxy.constants import TLS
 from proxy.limits.counters import CERTIFICATE_DAYS_LEFT
 from proxy.limits.source import source_of
 from proxy.shm.flows import OPEN, FlowTable
+from proxy.shm.inbox import Inbox
 from proxy.shm.sources import Sources
-from tests.unit.streams.loop_harness import harness
+from tests.unit.streams.loop_harness import UNSENT, harness
 from tests.unit.streams.pki import certificate
 from tests.unit.workers.conftest import without_rights
 from tests.unit.workers.test_tickets import meet, phone_context
@@ -26,6 +27,7 @@ from workers.settings.certificates import Certificates
 from workers.settings.streams import TlsSettings
 from workers.streams.delivery import Delivery
 from workers.streams.process import StreamsProcess, files_changed
+from workers.tables.shared_files import inbox_file
 from workers.tables.streams import TICKET_KEY_BYTES
 
 
@@ -142,3 +144,10 @@ def test_who_is_banned_while_the_ban_of_another_ends_is_hung_up_on(child):
             child.tables.sources.keep_out(source_of(host), now_ms + 9_000, now_ms)
             process.keep_out()
             assert bool(server.loop.connections) == (host == "127.0.0.2")
+
+
+def test_a_worker_that_has_come_after_the_process_is_handed_its_messages(child):
+    inbox = Inbox.create(str(child.config.node.runtime_dir / inbox_file(5)), 65_536)
+    child.tables.shards.spread([5])
+    Delivery(child).give_back(b"BYE")
+    assert [data for *_, data in inbox.pop(9)] == [UNSENT + b"BYE"]
