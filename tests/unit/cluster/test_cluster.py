@@ -182,19 +182,11 @@ def with_much_to_tell() -> tuple[Trio, AntiEntropy, AntiEntropy]:
     return pair, donor, joiner
 
 
-def say(
-    trio: Trio, kind: FrameKind, source: int, target: int, body: bytes, sequence: int = 0
-) -> None:
-    """Let a node get a frame that another may have sent long ago."""
-    frame = Frame(kind, 1, source, target, trio.epochs[source], sequence, body)
-    trio.clusters[target].step(encode(frame), trio.now, trio.wall(target))
-
-
 def test_counts_that_find_no_room_are_counted(pair, monkeypatch):
     monkeypatch.setattr(bounds, "COUNTS_PER_NODE", 1)
     told = CountsTold(tuple((1, name, 1) for name in (b"a", b"b", b"c")))
     for sequence in (7, 8):
-        say(pair, FrameKind.COUNTS, 1, 2, told.encode(), sequence)
+        pair.say(FrameKind.COUNTS, 1, 2, told.encode(), sequence)
     assert pair.clusters[2].wire.tallies["counts_refused"] == 4
 
 
@@ -204,7 +196,7 @@ def test_who_is_heard_again_is_followed_although_it_has_not_noticed_anything(pai
     while pair.clusters[2].links[1].next_hop:
         pair.run(10)
     pair.keep = everything
-    say(pair, FrameKind.BEAT, 1, 2, pair.sent(FrameKind.BEAT, 1)[-1].body)
+    pair.say(FrameKind.BEAT, 1, 2, pair.sent(FrameKind.BEAT, 1)[-1].body)
     pair.run(1_000)
     assert pair.clusters[2].links[1].following.state == LinkState.FOLLOWING
 
@@ -217,12 +209,12 @@ def test_what_belongs_to_an_older_question_changes_nothing():
     before = replace(pull), serving.number, len(serving.under_way)
     old = pull.question - 1
     head = SNAPSHOT_HEAD.pack(old)
-    say(pair, FrameKind.SYNC_LATER, 1, 2, head)
-    say(pair, FrameKind.SNAPSHOT, 1, 2, encode_records(head, []), pull.expected)
+    pair.say(FrameKind.SYNC_LATER, 1, 2, head)
+    pair.say(FrameKind.SNAPSHOT, 1, 2, encode_records(head, []), pull.expected)
     end = SnapshotEnd(old, pull.count, pull.digest)
-    say(pair, FrameKind.SNAPSHOT_END, 1, 2, end.encode(), pull.expected)
-    say(pair, FrameKind.SYNC_ASK, 2, 1, SyncAsk(old, bytes(SUMS_BYTES)).encode())
-    say(pair, FrameKind.SYNC_ACK, 2, 1, SyncAck(old, False).encode(), serving.number)
+    pair.say(FrameKind.SNAPSHOT_END, 1, 2, end.encode(), pull.expected)
+    pair.say(FrameKind.SYNC_ASK, 2, 1, SyncAsk(old, bytes(SUMS_BYTES)).encode())
+    pair.say(FrameKind.SYNC_ACK, 2, 1, SyncAck(old, False).encode(), serving.number)
     assert joiner.pull is pull
     assert donor.serving is serving
     assert (pull, serving.number, len(serving.under_way)) == before
@@ -260,13 +252,13 @@ def test_who_misses_a_part_of_a_snapshot_gets_it_again_but_not_for_each_complain
     complaint, again = SyncAck(donor.serving.question, True).encode(), []
     for wait_ms, has in ((99, 3), (1, 3), (99, 5), (1, 5)):
         pair.now += wait_ms
-        say(pair, FrameKind.SYNC_ACK, 2, 1, complaint, has)
+        pair.say(FrameKind.SYNC_ACK, 2, 1, complaint, has)
         again.append([decode(data).sequence for _, _, data in pair.clusters[1].ready()])
     assert again == [[], [*range(3, 16)], [], [*range(5, 16)]]
 
 
 def test_who_asks_for_a_snapshot_and_is_removed_gets_none(pair):
-    say(pair, FrameKind.SYNC_ASK, 2, 1, SyncAsk(1 << 60, bytes(SUMS_BYTES)).encode())
+    pair.say(FrameKind.SYNC_ASK, 2, 1, SyncAsk(1 << 60, bytes(SUMS_BYTES)).encode())
     pair.clusters[1].set_peers((), {})
     pair.run(100)
     assert not pair.clusters[1].comparison.is_waited_for
@@ -280,7 +272,7 @@ def test_who_misses_more_than_is_remembered_has_to_compare(has, answer):
     for key in (b"a", b"b", b"c"):
         pair.put(1, key)
         pair.run(10)
-    say(pair, FrameKind.ACK, 2, 1, Ack(pair.epochs[1], 32, True, False).encode(), has)
+    pair.say(FrameKind.ACK, 2, 1, Ack(pair.epochs[1], 32, True, False).encode(), has)
     pair.clusters[1].replication.pump(pair.now, pair.wall(1))
     assert [decode(data).kind for _, _, data in pair.clusters[1].ready()] == [answer]
 
@@ -309,9 +301,9 @@ def test_only_the_answer_to_the_last_greeting_counts():
     last = following.greeting
     assert last > 1
     for greeting, state in ((last - 1, LinkState.GREETING), (last, LinkState.CATCHING_UP)):
-        say(pair, FrameKind.WELCOME, 1, 2, Welcome(greeting, 0, False).encode())
+        pair.say(FrameKind.WELCOME, 1, 2, Welcome(greeting, 0, False).encode())
         assert following.state == state
-    say(pair, FrameKind.WELCOME, 1, 2, Welcome(last, 9, False).encode())
+    pair.say(FrameKind.WELCOME, 1, 2, Welcome(last, 9, False).encode())
     assert following.position == 0, "it has been answered"
 
 
@@ -624,3 +616,94 @@ def test_of_two_ways_the_one_of_lower_priority_is_taken():
     trio.clusters[1].set_peers((2, 3, 4), {2: 90, 3: 10})
     trio.run(500)
     assert trio.clusters[1].links[4].next_hop == 3
+
+
+def test_beats_have_a_channel_of_their_own_and_all_frames_name_their_cluster():
+    trio = Trio(3, cluster=7)
+    trio.keep = lambda source, target, frame: {source, target} != {2, 3}
+    trio.run(2_000, 50)
+    one = trio.clusters[1]
+    one.step(encode(Frame(FrameKind.COUNTS, 7, 2, 3, 1, 0)), trio.now, WALL)
+    trio.put(1, b"call")
+    one.tick(trio.now + 500, WALL)
+    one.leave()
+    left = {(FrameKind(decode(data).kind).name, channel) for _, channel, data in one.ready()}
+    assert left == {("COUNTS", 0), ("DATA", 0), ("BEAT", 1), ("BYE", 1)}
+    assert {frame.cluster for _, _, frame in trio.frames} == {7}
+    beats = [frame.sequence for frame in trio.sent(FrameKind.BEAT, 2)]
+    assert beats == [*range(1, len(beats) + 1)]
+
+
+def test_who_was_taken_out_neither_takes_nor_passes_on():
+    trio = Trio(3)
+    trio.run(1_000, 50)
+    one, told = trio.clusters[1], CountsTold(((1, b"trunk", 4),)).encode()
+    one.set_enabled(False)
+    for target in (1, 3):
+        one.step(encode(Frame(FrameKind.COUNTS, 1, 2, target, 1, 99, told)), trio.now, WALL)
+    assert (one.ready(), one.counts.total(1, b"trunk", trio.now)) == ([], 0)
+
+
+def test_a_cluster_keeps_to_its_settings():
+    trio = Trio(3, rerouting=False, max_lead_ms=5_000, tables=(3, 1))
+    trio.keep = lambda source, target, frame: {source, target} != {1, 3}
+    trio.skew_ms[2] = 6_000
+    trio.clusters[2].activate("vip", trio.now, trio.wall(2))
+    trio.run(900, 50)
+    one = trio.clusters[1]
+    assert [(link.next_hop, link.trouble) for link in one.links.values()] == [(2, ""), (0, "")]
+    assert Hello.decode(trio.sent(FrameKind.HELLO)[0].body).tables == (1, 3)
+    assert one.tags.get("vip").holder == 0
+
+
+@pytest.mark.parametrize(("epoch", "position"), [(2, 0), (1, 2)], ids=["of another", "to come"])
+def test_only_changes_that_were_made_here_are_resumed(pair, epoch, position):
+    pair.put(1, b"call")
+    pair.run(20)
+    pair.say(FrameKind.HELLO, 2, 1, Hello(9, epoch, position, 0, (1, 3)).encode())
+    assert [decode(data).body for _, _, data in pair.clusters[1].ready()] == [
+        Welcome(9, 1, False).encode()
+    ]
+    assert not pair.clusters[1].links[2].knows_dids
+
+
+@pytest.mark.parametrize(("credit", "frames"), [(2, 2), (9, 3)])
+def test_the_smaller_of_two_windows_holds(credit, frames):
+    pair = Trio(window=3)
+    pair.clusters[1].set_peers((), {})
+    pair.clusters[1].set_peers((2,), {})
+    pair.run(1_500, 50)
+    pair.keep = lambda source, target, frame: frame.kind != FrameKind.ACK
+    assert pair.clusters[1].links[2].sending.window == 3
+    pair.say(FrameKind.ACK, 2, 1, Ack(1, credit, False, True).encode())
+    for number in range(5):
+        pair.put(1, b"%d" % number)
+        pair.run(10)
+    assert len(pair.sent(FrameKind.DATA)) == frames
+
+
+def test_settled_is_what_the_slowest_node_has():
+    trio = Trio(3, max_lead_ms=0)
+    trio.run(2_000, 50)
+    one, two = trio.clusters[1].replication, trio.clusters[2].replication
+    trio.put(1, b"first")
+    trio.run(10)
+    trio.keep = lambda source, target, frame: (target, frame.kind) != (3, FrameKind.DATA)
+    trio.run(100)
+    version = trio.put(1, b"second")
+    for key in (b"third", b"fourth"):
+        trio.run(400, 50)
+        trio.put(1, key)
+    assert one.settled_before() <= version
+    assert two.settled_before() == version
+    trio.clusters[2].set_peers((1, 3, 4), {})
+    assert two.settled_before() == 0, "nobody knows what a new node has"
+
+
+def test_a_node_with_more_to_read_comes_back_at_once(pair):
+    one = pair.clusters[1]
+    one.set_peers((), {})
+    for number in range(1_100):
+        pair.put(1, b"%d" % number, None if number % 2 else b"")
+    assert [one.tick(pair.now, WALL) == pair.now for _ in range(3)] == [True, True, False]
+    assert (one.replication.digests.count, one.replication.digests.tombstones) == (550, 550)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.cluster.counts import PIPE, PROFILE, Counts
+from proxy.cluster.messages import FrameKind
 from proxy.limits import bounds
 from tests.unit.cluster.trio import Trio
 
@@ -29,7 +30,7 @@ def test_the_sum_is_over_nodes():
 def test_the_later_count_holds_whatever_arrives_first():
     assert heard((1, 1, 3), (1, 2, 5)).total(PROFILE, b"a", 0) == 5
     assert heard((1, 2, 5), (1, 1, 3)).total(PROFILE, b"a", 0) == 5
-    assert heard((1, 2, 5), (1, 2, 5)).total(PROFILE, b"a", 0) == 5
+    assert heard((1, 2, 5), (1, 2, 7)).total(PROFILE, b"a", 0) == 5
     counts = heard((1, 2, 5))
     counts.hear(2, 1, 1, [(PROFILE, b"a", 3), (PROFILE, b"b", 4)], 0)
     assert counts.take_news(9, 0) == [(2, PROFILE, b"a", 5), (2, PROFILE, b"b", 4)]
@@ -126,3 +127,22 @@ def test_what_a_removed_node_has_told_ends_with_it():
     trio.clusters[1].set_peers((3,), {})
     assert counts.of(2, PROFILE, b"trunk", trio.now) == 0
     assert counts.take_news(9, trio.now) == [(2, PROFILE, b"trunk", 0)]
+
+
+def test_counts_are_repeated_while_their_node_lives_and_end_ten_seconds_later(pair):
+    names = [b"%d" % number for number in range(bounds.COUNTS_PER_FRAME + 1)]
+    for name in names:
+        pair.clusters[1].counts.put(PROFILE, name, 1)
+    counts = pair.clusters[2].counts
+    pair.run(10_000, 250)
+    assert len(pair.sent(FrameKind.COUNTS)) == 2 * 3, "when they are new, and each five seconds"
+    del pair.clusters[1]
+    pair.run(5_000, 500)
+    assert {*counts.take_news(9_999, pair.now)} == {(1, PROFILE, name, 1) for name in names}
+    pair.run(6_000, 500)
+    assert {*counts.take_news(9_999, pair.now)} == {(1, PROFILE, name, 0) for name in names}
+    pair.boot(1).counts.put(PROFILE, b"before", 1)
+    pair.run(1_000, 50)
+    pair.boot(1).counts.put(PROFILE, b"after", 2)
+    pair.run(1_000, 50)
+    assert [counts.total(PROFILE, name, pair.now) for name in (b"before", b"after")] == [0, 2]

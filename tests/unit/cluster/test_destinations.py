@@ -19,6 +19,7 @@ from proxy.cluster.destinations import (
 )
 from proxy.cluster.digests import Digests
 from proxy.cluster.frames import decode_records
+from proxy.cluster.merge import tombstone
 from proxy.cluster.messages import DATA_HEAD
 from proxy.cluster.store import Horizon
 from proxy.errors import TableFull
@@ -77,7 +78,8 @@ def test_a_fact_is_kept_and_said_once(pair):
     assert (found.about, found.payload, found.node) == ((b"berlin", b"north"), DOWN, 1)
     assert found.at_ms == NOW
     assert list(one.known.all(FOUND)) == [found]
-    assert list(one.known.all(WANTED)) == []
+    assert list(one.known.all(WANTED)) == list(one.known.all(FOUND[:-1])) == []
+    assert not one.table.due(2**32 - 1, 0, 99)[0]
     assert (one.table.count, one.table.units) == (1, 1)
 
 
@@ -114,6 +116,8 @@ def test_what_is_forgotten_stays_so(pair):
     assert list(one.known.all(FOUND)) == list(two.known.all(FOUND)) == []
     assert late is not None
     assert one.store.apply(DESTINATIONS, key_of(FOUND, NORTH), late, AT_ONCE) is None
+    assert two.table.snapshot(key_of(FOUND, NORTH))[0] == tombstone(NOW + 1 << 16, 2)
+    assert (two.table.count, two.table.units) == (1, 0)
     later = (NOW + 1) // 1_000 + TOMBSTONE_S
     assert sweep(one.table, later - 1, 2**64 - 1) == 0
     assert sweep(one.table, later, 0) == 0

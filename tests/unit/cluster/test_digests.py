@@ -48,6 +48,8 @@ def test_what_is_known_is_no_news():
     assert made.note(1, b"a", 5, 0)
     assert not made.note(1, b"a", 5, 0)
     assert made.note(1, b"a", 5, 6)
+    known = [made.knows(1, b"a", *stamps) for stamps in ((5, 6), (5, 0), (4, 6))]
+    assert known == [True, False, False]
     assert made.note(1, b"a", 0, 6)
     assert made.note(1, b"a", 0, 0)
     assert not made.note(1, b"a", 0, 0)
@@ -75,6 +77,7 @@ def test_one_difference_is_one_bucket():
     theirs.note(1, b"77", 1, 0)
     wanted = ours.differing(theirs.sums)
     assert [bucket for bucket in range(BUCKETS) if wanted[bucket]] == [digests.bucket_of(1, b"77")]
+    assert Digests().differing((bytes(7) + b"\1") * BUCKETS) == b"\1" * BUCKETS
 
 
 def test_a_tombstone_makes_a_difference():

@@ -219,6 +219,7 @@ def test_sums_of_other_buckets_are_refused():
 def test_bounds_of_a_beat():
     neighbours = tuple((number, True) for number in range(1, bounds.CLUSTER_NODES + 1))
     tags = tuple((f"tag{number}", number, 0) for number in range(bounds.CLUSTER_TAGS))
+    tags = (*tags[1:], ("é" * (bounds.TAG_NAME_BYTES // 2), 1, 0))
     full = BEAT._replace(neighbours=neighbours, tags=tags)
     assert Beat.decode(full.encode()) == full
     for wrong in (

@@ -51,6 +51,10 @@ def test_what_was_once_whole_can_be_resumed_until_something_is_missed():
     for event in (LinkEvent.UP, LinkEvent.RESUMED, LinkEvent.MISSED, LinkEvent.LOST):
         following.handle(event)
     assert not following.complete
+    for event in (LinkEvent.REBORN, LinkEvent.FRESH):
+        following.state, following.complete = LinkState.GREETING, True
+        following.handle(event)
+        assert not following.complete
 
 
 @pytest.mark.parametrize(
@@ -154,6 +158,8 @@ def test_many_complaints_rewind_once():
     sending.note_sent(4, 1000)
     assert not sending.rewind(0, 1001)
     assert sending.rewind(0, 1100)
+    sending.note_sent(4, 1100)
+    assert sending.rewind(2, 1101), "this is another one"
 
 
 def test_an_old_acknowledgement_changes_nothing():
@@ -189,6 +195,7 @@ def test_what_it_has_forgotten_takes_no_memory():
     tracemalloc.stop()
     assert held < 9 * len(many)
     assert backlog.since(backlog.tail, 9_000) == (notes * 3)[-1_500:]
+    assert backlog.since(backlog.tail, 900) == (notes * 3)[-1_500:-600]
 
 
 def test_what_it_has_forgotten_cannot_be_followed():

@@ -27,6 +27,7 @@ def members(rerouting: bool = True) -> Membership:
     [
         ({"peers": (2, NODE_ID)}, ""),
         ({"peers": (2, NODE_ID + 1)}, f"a node id is from 1 to {NODE_ID}"),
+        ({"node": 0}, f"a node id is from 1 to {NODE_ID}"),
         ({"peers": (0, 2)}, f"a node id is from 1 to {NODE_ID}"),
         ({"peers": (1, 2)}, "node 1 is its own peer"),
         ({"peers": (2, 2)}, f"at most {CLUSTER_NODES - 1} peers, each once"),
@@ -40,7 +41,7 @@ def members(rerouting: bool = True) -> Membership:
     ],
 )
 def test_what_is_wrong_with_a_cluster_is_said(settings, said):
-    wrong = Settings(node=1, **settings).mistakes()
+    wrong = Settings(**{"node": 1, **settings}).mistakes()
     assert len(wrong) == (said != "")
     assert said in "".join(wrong)
 
@@ -59,6 +60,9 @@ def test_the_lowest_node_that_reaches_another_is_its_next_hop():
     known.hear(4, 1, beat((1, True), (2, True)), 0, 0)
     known.hear(3, 1, beat((1, True), (2, True)), 0, 0)
     assert known.next_hop(2, 0) == 3
+    for priority, hop in ((49, 4), (51, 3)):  # the others have 50
+        known.set_peers((2, 3, 4), {4: priority})
+        assert known.next_hop(2, 0) == hop
     known.hear(3, 1, beat((1, True), (2, False)), 0, 0)
     assert known.next_hop(2, 0) == 4
     assert known.next_hop(2, 1500) == UNREACHABLE
@@ -78,6 +82,8 @@ def test_clocks_are_compared():
     known.hear(3, 1, beat(wall=8_100), 0, 8_000)
     assert known.peers[2].offset_ms == -3_000
     assert (known.worst_offset_ms(3), known.worst_offset_ms(77)) == (100, 3_000)
+    assert [known.lead_ms(node, 99) for node in (2, 3, 4)] == [3_600_000, 99, 99]
+    assert known.lead_ms(2, 9_000_000) == 9_000_000
 
 
 # -- What a cluster says of itself ----------------------------------------------------------------
@@ -175,3 +181,27 @@ def test_it_explains_itself():
         there, unheard = status.cluster_status(cluster, trio.now)["peers"]  # type: ignore[misc]
         assert [there[each] for each in fields[:2]] == [0, 0]
         assert [unheard[each] for each in fields] == [None] * 4
+
+
+def test_it_says_what_is_not_well():
+    trio = Trio(3, cluster=7, tables=(3,), later=(1,), mark=b"the same on all.")
+    trio.keep = lambda source, target, frame: {source, target} != {1, 2}
+    trio.clusters[2].comparison.declare("")
+    assert trio.clusters[2].comparison.why() == "synced"
+    trio.run(2_500, 50)
+    trio.put(1, b"gone", None)
+    trio.run(20)
+    trio.put(1, b"call", later=90_000)
+    trio.run(20)
+    cluster = trio.clusters[2]
+    cluster.set_enabled(False)
+    said: Any = status.cluster_status(cluster, trio.now)
+    fields = ("cluster_id", "node_id", "enabled", "synced", "tombstones")
+    assert [said[each] for each in fields] == [7, 2, False, False, 1]
+    peer = said["peers"][0]
+    assert (peer["next_hop"], peer["behind"]) == (3, 0)
+    assert peer["trouble"].startswith("its versions lead our clock")
+    assert status.clusterer_list_topology(cluster, trio.now)["cluster_id"] == 7
+    tables = [{"name": name, "state": "not synced", "enabled": "yes"} for name in "13"]
+    assert status.clusterer_list_cap(cluster) == {"cluster_id": 7, "Capabilities": tables}
+    assert status.cluster_status(trio.boot(2), trio.now)["digest"] == "0" * 16

@@ -1,5 +1,7 @@
 """The merge has one result, whatever the order (R11)."""
 
+from itertools import pairwise
+
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -40,6 +42,12 @@ def test_what_is_newer_changes_the_stamps(a, b):
     assert FORM.newest(merged) == max(FORM.newest(a), FORM.newest(b))
     if FORM.newest(a) != FORM.newest(b):
         assert FORM.stamps(a) != FORM.stamps(b)
+
+
+def test_the_version_decides_then_the_origin_then_the_tombstone_then_the_bytes():
+    rising = [make(1, 2, b"z"), make(1, 256, b"a"), make(1, 256, b"b"), tombstone(1, 256)]
+    for loser, winner in pairwise([*rising, make(256, 1, b"")]):
+        assert FORM.merge(loser, winner) == winner
 
 
 def test_a_tombstone_is_dead():

@@ -67,10 +67,11 @@ def hostile(pair: Trio) -> list[Frame]:
         frame(FrameKind.DATA, data(good), destination=9),
         frame(FrameKind.BYE, b"", destination=1),
         frame(FrameKind.SNAPSHOT, encode_records(SNAPSHOT_HEAD.pack(5), [(77, b"key", b"x")])),
+        frame(FrameKind.DATA, data(good, (DESTINATIONS, b"", good[2]))),
     ]
 
 
-@pytest.mark.parametrize("index", range(20))
+@pytest.mark.parametrize("index", range(21))
 def test_hostile_frames_change_nothing(pair, index):
     pair.put(2, b"own")
     pair.run(50)

@@ -9,7 +9,7 @@ import pytest
 
 from proxy.cluster.allotment import PeerState
 from proxy.cluster.division import Need, allot, divide
-from proxy.cluster.frames import Frame, encode
+from proxy.cluster.frames import Frame, decode, encode
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.place_messages import Allotted, Allotting, PlacesTold, ToldPlaces
 from proxy.cluster.settings import Pace
@@ -123,12 +123,59 @@ def test_what_an_unreachable_node_holds_is_nobodys_until_its_own_lease_is_over()
     assert cluster.shares()[1] == PLACES
 
 
+def test_what_several_unreachable_nodes_hold_adds_up():
+    cluster = Nodes(3)
+    cluster.run(SOON, 50)
+    cluster.keep = nothing
+    cluster.run(3 * SOON, 100)
+    assert sum(cluster.shares()) == PLACES
+    assert ("places on gateways", "node 1 divides them") in cluster.clusters[3].events()
+
+
+def test_who_has_removed_its_leader_leaves_the_places_of_its_calls_alone():
+    cluster = Nodes()
+    cluster.run(SOON, 50)
+    cluster.places[2].left[NORTH] = 2
+    cluster.clusters[2].set_peers((), {})
+    cluster.run(SOON, 50)
+    assert cluster.shares()[1] == PLACES - 2
+
+
+def test_the_calls_of_a_node_that_was_never_heard_keep_their_places():
+    cluster = Nodes()
+    del cluster.clusters[2]
+    cluster.places[1].left[NORTH] = 2
+    cluster.run(LEASE + SOON, 500)
+    assert cluster.shares() == [PLACES - 2]
+
+
+def test_a_place_that_is_filled_while_it_is_taken_away_is_not_given_to_another():
+    cluster = Nodes()
+    cluster.run(SOON, 50)
+    session, places = cluster.clusters[2].sharing._session, cluster.places[2]
+    assert places.call(NORTH)
+    cluster.say(FrameKind.ALLOT, 1, 2, Allotting(session, (Allotted(NORTH, 99, 0),)).encode())
+    (told,) = (PlacesTold.decode(decode(data).body) for _, _, data in cluster.clusters[2].ready())
+    assert [each.need for each in told.places] == [Need(0, 1)]
+
+
+def test_the_word_of_the_latest_session_holds():
+    cluster = Nodes()
+    cluster.run(SOON, 50)
+    for session, calls in ((9, 5), (8, 0)):
+        entry = ToldPlaces(NORTH, 90 - 10 * session, PLACES, Need(calls, calls), 0)
+        told = PlacesTold(1, cluster.epochs[1], session, 1, (entry,))
+        cluster.say(FrameKind.PLACES, 2, 1, told.encode())
+        assert cluster.shares()[0] <= PLACES - 5
+    assert cluster.clusters[1].sharing.allotment.peers[2].held(NORTH) >= 5
+
+
 def test_only_the_leader_gives_orders():
     cluster = Nodes(3)
     cluster.run(SOON)
     shares = cluster.shares()
     session = cluster.clusters[2].sharing._session
-    body = Allotting(session, (Allotted(NORTH, 99, PLACES),)).encode()
+    body = Allotting(session, (Allotted(b"unknown", 99, 1), Allotted(NORTH, 99, PLACES))).encode()
     for sender, is_taken in ((3, False), (1, True)):
         frame = Frame(FrameKind.ALLOT, 1, sender, 2, cluster.epochs[sender], 0, body)
         cluster.clusters[2].step(encode(frame), cluster.now, cluster.wall(2))
@@ -233,17 +280,19 @@ def test_a_leader_that_is_switched_off_and_on_at_once_is_followed_again():
     assert (follower.sharing.leader, sum(cluster.shares())) == (1, PLACES)
 
 
-def test_who_has_no_gateway_with_a_limit_holds_nobody_up():
+@pytest.mark.parametrize("number", [1, 2])
+def test_who_has_no_gateway_with_a_limit_holds_nobody_up(number):
     cluster = Nodes()
-    cluster.places[2].limits = {}
+    cluster.places[number].limits = {}
     cluster.run(SOON)
-    assert cluster.shares() == [PLACES, 0]
+    assert cluster.shares() == [PLACES * (number == 2), PLACES * (number == 1)]
 
 
-@pytest.mark.parametrize(("away", "part"), [(1, PLACES // 2), (2, PLACES - PLACES // 2)])
-def test_a_node_alone_begins_with_its_part(away, part):
-    cluster = Nodes()
-    del cluster.clusters[away]
+@pytest.mark.parametrize(("alone", "part"), [(1, 3), (3, 2)])
+def test_a_node_alone_begins_with_its_part(alone, part):
+    cluster = Nodes(3)
+    cluster.clusters = {alone: cluster.clusters[alone]}
+    cluster.now = 10 * LEASE
     cluster.run(Pace().silence - 300)
     assert cluster.shares() == [0]
     cluster.run(SOON)
@@ -256,6 +305,7 @@ def test_a_node_that_has_not_told_all_of_its_gateways_is_not_divided_for():
     peer, one = PeerState(1), ToldPlaces(NORTH, 3, 30, Need(5, 4, 0), 0)
     assert peer.held(NORTH) == 0
     peer.hear(PlacesTold(1, 7, 1, 2, (one,)))
+    peer.hear(PlacesTold(1, 7, 1, 1, (one,)))  # overtaken
     assert not peer.follows(1, 7)
     peer.hear(PlacesTold(1, 7, 1, 1, (one._replace(name=b"south"),)))
     assert [peer.follows(*who) for who in ((1, 7), (1, 8), (2, 7))] == [True, False, False]
@@ -265,6 +315,8 @@ def test_a_node_that_has_not_told_all_of_its_gateways_is_not_divided_for():
     assert peer.told[NORTH].serial == 3
     peer.hear(PlacesTold(1, 7, 1, 1, (one._replace(serial=4, need=Need(9, 4, 0)),)))
     assert (peer.is_open(NORTH), peer.held(NORTH)) == (False, 9)
+    peer.hear(PlacesTold(1, 7, 1, 1, (one._replace(serial=5, need=Need(2, 4, 0)),)))
+    assert peer.held(NORTH) == 4, "its calls, and no order that is done"
 
 
 def test_a_peer_cannot_fill_our_memory_with_gateways():
@@ -312,6 +364,10 @@ def test_a_node_without_gateways_is_not_asked(number):
         (31, [Need(0, 0), Need(16, 0), Need(0, 0)], [10, 11, 10]),
         (30, [Need(15, 12), Need(15, 9)], [15, 15]),  # good enough: 16 and 14 would be even
         (30, [Need(15, 15), Need(15, 1)], [22, 8]),
+        (30, [Need(15, 13), Need(15, 9)], [15, 15]),  # twice as many free ones is not yet much
+        (30, [Need(15, 11, 1), Need(15, 9)], [15, 15]),  # it has places for those it refused
+        (30, [Need(15, 14, 5), Need(15, 13, 5)], [15, 15]),  # nothing would be won
+        (9, [Need(5, 5), Need(5, 5)], [4, 4]),
         (30, [Need(15, 15, 9), Need(15, 11)], [19, 11]),  # who refused calls comes first
         (30, [Need(15, 10, 9), Need(15, 9)], [20, 10]),  # more than it has places for
         (30, [Need(29, 29), Need(1, 0)], [29, 1]),

@@ -1,8 +1,22 @@
-"""Snapshots: whom to ask."""
+"""Snapshots: whom to ask, whom to serve, and what is done when one fails."""
 
 from __future__ import annotations
 
-from proxy.cluster.sync import choose_donor
+import pytest
+
+from proxy.cluster.digests import SUMS_BYTES
+from proxy.cluster.frames import Frame, Record, encode_records
+from proxy.cluster.merge import make
+from proxy.cluster.messages import SNAPSHOT_HEAD, FrameKind, SnapshotEnd, SyncAck, SyncAsk
+from proxy.cluster.settings import Pace
+from proxy.cluster.sync import choose_donor, content_sum, fitting
+from proxy.errors import LockTimeout, TableFull
+from proxy.limits import bounds
+from tests.simulation.store import DESTINATIONS
+from tests.unit.cluster.test_talks import saying
+from tests.unit.cluster.trio import Trio
+
+ONE, OTHER = ((DESTINATIONS, key, make(1, 2, b"")) for key in (b"one", b"other"))
 
 
 def test_joiners_ask_the_synced_node_with_the_least_to_do():
@@ -18,3 +32,140 @@ def test_joiners_spread():
 def test_with_a_baseline_it_asks_those_it_lacks_something_of():
     assert choose_donor(9, [5], {2, 3}, {}, True) == 5
     assert choose_donor(9, [], {2, 3}, {}, True) == 0
+
+
+def test_keys_fill_a_frame_as_bodies_do():
+    quarter = bytes(bounds.SNAPSHOT_BYTES // 4)
+    assert fitting([(DESTINATIONS, quarter, quarter)] * 3) == 2
+
+
+class Scripted(Trio):
+    """Synced nodes. Of snapshots node 1 hears only what the test says in the name of the others."""
+
+    def __init__(self, nodes: int = 3) -> None:
+        super().__init__(nodes, pace=Pace(seed_wait=0))
+        self.run(3_000, 50)
+        self.said: list[str] = []
+        self.keep = self.intercept
+
+    def intercept(self, source: int, target: int, frame: Frame) -> bool:
+        is_kept = not FrameKind.SYNC_ASK <= frame.kind <= FrameKind.SYNC_ACK
+        if source == 1 and not is_kept:
+            self.said.append(f"{target} {saying(frame)}")
+        return is_kept
+
+    def answers(self, ms: int = 50) -> list[str]:
+        """What node 1 says within that time, and to whom."""
+        self.run(ms, 50)
+        said, self.said = self.said, []
+        return said
+
+    def ask(self, *nodes: int) -> None:
+        for node in nodes:
+            self.say(FrameKind.SYNC_ASK, node, 1, SyncAsk(5, bytes(SUMS_BYTES)).encode())
+
+    def confirm(self, node: int, frames: int, gap: bool = False) -> None:
+        self.say(FrameKind.SYNC_ACK, node, 1, SyncAck(5, gap).encode(), frames)
+
+    def asked(self) -> tuple[int, bytes]:
+        """Whom node 1 has asked, and how the answers begin."""
+        pull = self.clusters[1].comparison.pull
+        assert pull is not None
+        return pull.donor, SNAPSHOT_HEAD.pack(pull.question)
+
+    def give(self, number: int, *records: Record) -> None:
+        donor, head = self.asked()
+        self.say(FrameKind.SNAPSHOT, donor, 1, encode_records(head, [*records]), number)
+
+
+def test_a_donor_serves_one_until_that_one_has_confirmed_the_end():
+    nodes = Scripted(4)
+    donor = nodes.clusters[1].comparison
+    nodes.put(1, b"call")
+    nodes.ask(2, 2, 3, 4)
+    assert nodes.answers() == ["3 SYNC_LATER", "4 SYNC_LATER", "2 SNAPSHOT 1"]
+    assert donor.load(nodes.now) == 3
+    nodes.confirm(3, 1)
+    assert nodes.answers() == []
+    nodes.confirm(2, 1)
+    assert nodes.answers() == ["2 SNAPSHOT_END"]
+    nodes.confirm(2, 0)
+    nodes.confirm(2, 1, gap=True)
+    assert (nodes.answers(), donor.is_waited_for) == ([], True)
+    nodes.confirm(2, 1)
+    assert (nodes.answers(), donor.is_waited_for) == ([], False)
+
+
+def test_a_donor_reads_its_own_changes_before_it_judges_what_differs():
+    nodes = Scripted(2)
+    nodes.stores[1].ring = 9_000
+    for key in (*[b"busy"] * 4_096, b"last"):  # more than is read in one turn
+        nodes.put(1, key)
+    nodes.ask(2)
+    assert nodes.answers(200) == ["2 SNAPSHOT 2"]
+
+
+def test_a_joiner_asks_who_has_least_to_do_and_says_why_it_waits():
+    nodes = Scripted()
+    joiner = nodes.boot(1, seed=False).comparison
+    assert joiner.why() == "not synced: just started"
+    nodes.answers(1_500)
+    first, head = nodes.asked()
+    nodes.say(FrameKind.SYNC_LATER, 5 - first, 1, head)
+    assert nodes.asked() == (first, head), "nobody has asked that one"
+    nodes.say(FrameKind.SYNC_LATER, first, 1, head)
+    assert joiner.why() == f"not synced: node {first} is busy with another snapshot"
+    assert nodes.answers() == [f"{5 - first} SYNC_ASK"]
+    nodes.clusters[1].set_peers((first,), {})
+    assert joiner.why() == f"not synced: node {5 - first} was lost while it was the donor"
+
+
+@pytest.mark.parametrize("busy", [2, 3])
+def test_who_gives_a_snapshot_is_asked_last(busy):
+    nodes = Scripted()
+    nodes.say(FrameKind.SYNC_ASK, 5 - busy, busy, SyncAsk(5, bytes(SUMS_BYTES)).encode())
+    nodes.answers(500)
+    nodes.clusters[1].compare_now(nodes.now)
+    assert nodes.answers() == [f"{5 - busy} SYNC_ASK"]
+    assert nodes.clusters[1].comparison.why() == "comparing with node 2, 3"
+
+
+@pytest.mark.parametrize("frames", [2, 3])
+def test_a_snapshot_is_taken_in_order_and_to_its_last_frame(frames):
+    nodes = Scripted(2)
+    taker = nodes.clusters[1].comparison
+    nodes.stores[1].commit(*ONE, "edge")
+    nodes.clusters[1].compare_now(nodes.now)
+    nodes.answers()
+    (question,) = SNAPSHOT_HEAD.unpack(nodes.asked()[1])
+    nodes.give(1, OTHER)
+    nodes.give(0, ONE)
+    assert nodes.answers() == ["2 SYNC_ACK gap"]
+    nodes.give(1, OTHER)
+    assert nodes.answers() == ["2 SYNC_ACK"]
+    for each in (question, question, question - 1):
+        end = SnapshotEnd(each, 2, content_sum([ONE, OTHER]))
+        nodes.say(FrameKind.SNAPSHOT_END, 2, 1, end.encode(), frames)
+    assert taker.is_synced() == (frames == 2)
+    if frames == 2:
+        assert taker.last == {"node": 2, "records": 2, "new": 1, "at": nodes.now}
+    assert nodes.answers() == ["2 SYNC_ACK"] * 2 * (frames == 2)
+
+
+@pytest.mark.parametrize("error", [TableFull, LockTimeout])
+def test_a_repair_that_finds_no_room_is_said_and_tried_again_soon(error):
+    nodes = Scripted(2)
+    cluster = nodes.clusters[1]
+    cluster.links[2].following.compare_at = 0
+    cluster.set_enabled(True)
+    assert (nodes.answers(), cluster.comparison.is_synced()) == (["2 SYNC_ASK"], True)
+
+    def refuse(*record: object) -> None:
+        raise error("no room")
+
+    nodes.stores[1].apply = refuse  # type: ignore[method-assign,assignment]
+    nodes.give(0, ONE, OTHER)
+    assert cluster.comparison.why() == "comparing with node 2; no room"
+    assert [cluster.wire.tallies[each] for each in ("refused", "snapshots_failed")] == [1, 1]
+    assert nodes.answers(Pace().repair_soon - 50) == []
+    assert nodes.answers(100) == ["2 SYNC_ASK"]

@@ -17,6 +17,7 @@ def tags(node: int = 1) -> Tags:
 
 def test_a_tag_boots_as_backup():
     assert tags().state("vip") == "backup"
+    assert tags().told() == []
     assert not tags().acts("nobody configured it")
     with pytest.raises(KeyError):
         tags().activate("nobody configured it", WALL)
@@ -24,7 +25,7 @@ def test_a_tag_boots_as_backup():
 
 def test_an_activation_has_an_epoch_above_all_seen():
     one = tags()
-    ahead = (WALL + 5_000) << 16 | 2
+    ahead = (WALL + 60_000) << 16 | 2
     assert one.hear("vip", ahead, 2, WALL)
     epoch = one.activate("vip", WALL)
     assert epoch > ahead

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.frames import Frame, decode
+from proxy.cluster.frames import Frame, decode, encode
 from proxy.cluster.merge import make, tombstone
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.settings import Settings
@@ -77,6 +77,13 @@ class Trio:
         if target in self.clusters and self.keep(source, target, frame):
             self.frames.append((source, target, frame))
             self.clusters[target].step(data, self.now, self.wall(target))
+
+    def say(
+        self, kind: FrameKind, source: int, target: int, body: bytes, sequence: int = 0
+    ) -> None:
+        """Let a node get a frame that another may have sent long ago."""
+        frame = Frame(kind, 1, source, target, self.epochs[source], sequence, body)
+        self.clusters[target].step(encode(frame), self.now, self.wall(target))
 
     def wall(self, number: int) -> int:
         """A node's clock."""
