@@ -44,7 +44,10 @@ def info(groups: AddressGroups, *asked: object) -> str | None:
 
 @pytest.mark.parametrize(
     ("ip", "group"),
-    [("192.0.2.9", 1), ("::ffff:192.0.2.9", 1), ("2001:db8::9", 2), ("2001:db8:0:1::9", -1)],
+    [
+        *(("192.0.2.9", 1), ("::ffff:192.0.2.9", 1), ("2001:db8::9", 2), ("2001:db8:0:1::9", -1)),
+        ("c000:200::", -1),  # which begins as 192.0.2.0 does
+    ],
 )
 def test_addresses_of_both_kinds_stand_side_by_side(ip, group):
     groups, rest = AddressGroups(), [b"0", b"any", None, None]
@@ -52,11 +55,25 @@ def test_addresses_of_both_kinds_stand_side_by_side(ip, group):
     assert groups.group_of(ip, 5060) == group
 
 
+def test_a_row_may_name_each_transport():
+    names, made = ["udp", "tcp", "tls", "sctp", "ws", "wss"], AddressGroups()
+    made.replace([b"1", b"::1", None, None, each.encode(), None, each.encode()] for each in names)
+    assert [info(made, 1, "::1", 0, each) for each in names] == names
+
+
 def test_of_many_bad_rows_some_are_told():
     made = AddressGroups()
     assert (made.bad_rows, made.mistakes) == (0, [])
     made.replace(BAD * 20)
     assert (made.bad_rows, len(made.mistakes)) == (len(BAD) * 20, 20)
+    made.replace(ROWS)
+    assert (made.bad_rows, made.mistakes) == (0, [])
+
+
+def test_what_empty_columns_stand_for_and_of_equal_rows_the_first_holds():
+    made, ip = AddressGroups(), b"2001:db8::7"
+    made.replace([[None, ip, None, None, None, b"A*", b"B\xf6b"], [b"2", ip, *[b""] * 5]])
+    assert made.check(2, "2001:db8::7") == (0, "2001:db8::7", 128, 0, "any", "A*", "B\\xf6b")
 
 
 def test_check_address(groups):
@@ -78,6 +95,7 @@ def test_check_address(groups):
     assert info(groups, 1, "no address") is None
     assert info(groups, 5, "203.0.113.9", 0, "any", "sip:a@example.com") == "pattern"
     assert info(groups, 5, "203.0.113.9", 0, "any", "sip:a@example.org") is None
+    assert info(groups, 5, "203.0.113.9", 0, "any", "SIP:a@example.com") is None
     assert info(groups, 5, "203.0.113.9") == "pattern"
 
 
@@ -105,7 +123,7 @@ def test_a_network_in_one_column(ip, mask, shown):
         ([b"1", b"10.2.0.0/33", b"32"], "'10.2.0.0/33' is no address"),
         ([b"1", b"::ffff:10.2.0.0/64", b"32"], "'::ffff:10.2.0.0/64' is no address"),
         ([b"1", b"gw.example.com", b"32"], "'gw.example.com' is no address"),
-        ([b"0,", b"10.2.0.0", b"32"], "grp '0,' is no number"),
+        ([b"0,", b"10.2.0.0", b"32"], "grp '0,' is no number from 0 to 4294967295"),
         ([b"1", b"10.2.0.0", b"33"], "10.2.0.0 has a mask of 33: 0 to 32"),
     ],
 )

@@ -107,11 +107,12 @@ def test_an_answer_that_holds_for_a_second_is_asked_for_after_that(cache, state)
 def test_what_may_serve_keeps_its_place(cache):
     cache.keep(b"bob", FOUND, b"", NOW)
     cache.keep(b"eve", ABSENT, b"", NOW)
-    for since, seconds in ((27, 30), (30, 33)):  # while somebody asks
+    for since, seconds in ((3, 30), (27, 30), (30, 33)):  # while somebody asks
         assert cache.may_ask(b"eve", cache.look(b"eve"), NOW + since)
         assert cache.table.expires_at(b"eve") == NOW + seconds
     assert cache.may_ask(b"carol", cache.look(b"carol"), NOW)
     assert [cache.table.expires_at(name) - NOW for name in (b"bob", b"carol")] == [86_400, 3]
+    assert cache.table.units == 2, "a name that is being asked for may be invented too"
 
 
 def test_a_damaged_record_is_as_good_as_none(cache):
@@ -130,6 +131,7 @@ def test_a_damaged_record_is_as_good_as_none(cache):
         (FOUND, 86_400, False, True, False),
         (ABSENT, 29, True, False, False),
         (ABSENT, 30, False, False, False),
+        (ABSENT, 450, False, False, False),
     ],
 )
 def test_how_long_an_answer_is_believed(cache, state, seconds, is_fresh, is_ageing, is_tolerable):
@@ -147,3 +149,14 @@ def test_for_whom_there_is_no_room_is_asked_all_the_same(cache):
         cache.keep(b"user %d" % n, FOUND, b"", NOW)
     for _ in range(2):
         assert cache.may_ask(b"bob", cache.look(b"bob"), NOW)
+
+
+def test_a_lock_that_is_held_costs_a_question_and_is_no_error(cache):
+    table = cache.table
+    cache.keep(b"bob", FOUND, b"old", NOW)
+    hashed = table.hash_of(b"bob")
+    table.acquire(hashed & table.stripe_mask)
+    assert cache.may_ask(b"bob", cache.look(b"bob"), NOW + 450)
+    assert (cache.keep(b"bob", FOUND, b"new", NOW + 450), cache.forget(b"bob")) == (False, False)
+    table.arena.unlock(table.stripe_at(hashed))
+    assert cache.look(b"bob").body == b"old"

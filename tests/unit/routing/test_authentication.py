@@ -12,7 +12,7 @@ from proxy.routing.auth.nonce import Nonces
 from proxy.routing.policy.request import Request
 from proxy.shm.nonce_table import NonceTable
 from proxy.sip.digest import NOBODY, ha1s_of
-from proxy.sip.digest_algorithms import MD5, NAMES, SHA_256, SIZES
+from proxy.sip.digest_algorithms import MD5, NAMES, SHA_256, SHA_512_256, SIZES
 from tests.scenarios.world import WALL_MS, address
 from tests.unit.routing.authenticating import (
     LIFETIME_MS,
@@ -115,7 +115,7 @@ def test_who_guesses_does_not_keep_the_database_busy(here: GuardedWorld, alice: 
 def test_who_guesses_is_in_the_log(here: GuardedWorld) -> None:
     noted: list[str] = []
     here.worker.toolbox.bans = SimpleNamespace(note_wrong_password=noted.append)
-    for user in (b"alice", b"nobody"):
+    for user in (b"alice", b"Nobody"):
         assert Phone(here, user, b"guess").register() == 401
     guesser = Phone(here, b"alice", b"guess")
     guesser.call_id = b"another"
@@ -125,7 +125,7 @@ def test_who_guesses_is_in_the_log(here: GuardedWorld) -> None:
     who = {"source": PHONE.host, "realm": b"example.com"}
     assert told == [
         {**who, "user": b"alice", "reason": "wrong password"},
-        {**who, "user": b"nobody", "reason": "no such user"},
+        {**who, "user": b"Nobody", "reason": "no such user"},
         {**who, "user": b"alice@else.example", "reason": "no such user"},
     ]
     assert here.count("sipherd:refusals_password") == 3
@@ -259,6 +259,28 @@ def test_a_nonce_that_is_not_ours(here: GuardedWorld, alice: Phone) -> None:
     assert here.database.asked == []  # nobody without a nonce of ours makes us ask
 
 
+def test_a_caller_is_asked_again_as_by_a_proxy(here: GuardedWorld, alice: Phone) -> None:
+    sha, md5 = alice.asked(INVITE, uri=BOB)
+    right = alice.answering(sha, INVITE, target=BOB)
+    assert alice.send(INVITE, right, uri=BOB)[-1].status == 404
+    wrong = [Phone(here, b"alice", b"x").answering(each, INVITE, target=BOB) for each in (sha, md5)]
+    forged = alice.answering(sha._replace(nonce=b"1"), INVITE, target=BOB)
+    for seconds, line in ((0, right), (0, wrong[0]), (0, wrong[1]), (0, forged), (301, right)):
+        here.wait(seconds)
+        assert alice.send(INVITE, line, uri=BOB)[-1].status == 407
+
+
+def test_who_knows_no_algorithms_answers_whichever_stands_first(tmp_path: Path) -> None:
+    here = GuardedWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_512_256))
+    here.nonces = Nonces(SECRET, 1, lifetime_ms=LIFETIME_MS, binds_source=True)
+    here.start_worker()
+    here.auth.offer((True, True, False))
+    here.database.columns[b"alice"] = [*ha1s_of(b"alice", b"example.com", b"wonderland")]
+    alice = Phone(here, b"alice", b"wonderland")
+    sha, md5 = alice.asked()
+    assert alice.send(headers=alice.answering(md5._replace(nonce=sha.nonce)))[0].status == 200
+
+
 def test_a_nonce_is_for_one_realm(here: GuardedWorld, alice: Phone) -> None:
     sha, md5 = alice.asked()
     crossed = alice.answering(md5._replace(nonce=sha.nonce))  # it knows nothing of algorithms
@@ -306,7 +328,7 @@ def test_an_alias_may_be_registered_and_a_uri_too(here: GuardedWorld, alice: Pho
     here.database.aliases[b"sales", b"example.com"] = (b"alice", b"example.com")
     here.database.uris[b"alice"] = [b"reception", b"alice.smith"]
     given = alice.asked()[0]
-    for nc, name in enumerate((b"sales", b"reception", b"bob", b"smith"), 1):
+    for nc, name in enumerate((b"s%61les", b"rec%65ption", b"bob", b"smith"), 1):
         alice.call_id = name
         line = alice.answering(given, nc=nc)
         answers = alice.send(headers=line, to=b"sip:%b@example.com" % name)
@@ -323,9 +345,11 @@ def test_a_name_may_have_its_domain_behind_it(here: GuardedWorld, alice: Phone) 
     here.database.domains = [b"example.com"]
     given = alice.asked()[0]
     names = {b"alice@Example.COM": 200, b"alice@else.example": 401, b"nobody@example.com": 401}
+    names[b"@example.com"] = 401
     for nc, (name, status) in enumerate(names.items(), 1):
         line = alice.answering(given, nc=nc, username=b'"%b"' % name)
         assert alice.send(headers=line)[0].status == status
+    assert all(name for _, (name, _) in here.database.asked)
 
 
 def test_more_nonces_than_have_a_place_are_counted(here: GuardedWorld) -> None:
@@ -387,6 +411,7 @@ def test_the_strongest_of_several_lines_for_our_realm_counts(
     wrong = Phone(here, b"alice", b"wrong").answering(md5)
     right = alice.answering(sha)
     assert alice.send(headers=other + wrong + right)[0].status == 200
+    assert alice.send(headers=alice.answering(sha, nc=2) + wrong)[0].status == 200
     basic = b"Authorization: Basic YWxpY2U6d29uZGVybGFuZA==\r\n"
     assert alice.send(headers=basic)[0].status == 401
     assert alice.send(headers=basic * 8)[0].status == 401
@@ -419,6 +444,13 @@ def test_the_form_without_qop_only_where_it_is_allowed(tmp_path: Path, algorithm
 def test_a_qop_that_was_not_offered(here: GuardedWorld, alice: Phone) -> None:
     line = alice.answering(alice.asked()[0], qop=b"auth-int")
     assert alice.send(headers=line)[0].status == 401
+
+
+def test_of_two_qops_that_are_offered_either_will_do(tmp_path: Path) -> None:
+    alice = Phone(GuardedWorld(tmp_path, qop=b"auth,auth-int"), b"alice", b"wonderland")
+    assert b'qop="auth,auth-int"' in alice.send()[0].data
+    for qop in (b"auth", b"auth-int"):
+        assert alice.send(headers=alice.answering(alice.asked()[0], qop=qop))[0].status == 200
 
 
 HOSTILE = (b"'", b'"', b"\\", b"%00", b"\x00", b"--", b";", "😀".encode(), b"\xff\xfe", b"\xbf\x27")
@@ -488,6 +520,18 @@ def test_nobody_gets_in_by_what_stands_for_a_missing_hash(tmp_path: Path) -> Non
         for nc in (1, 2):  # the second time it is known what he has
             line = phone.answering(given, nc=nc, ha1=NOBODY[1])
             assert phone.send(headers=line)[0].status == 401
+
+
+@pytest.mark.parametrize(
+    ("offered", "kind"), [((SHA_256, MD5), 1), ((SHA_256,), 0)], ids=["stronger", "not offered"]
+)
+def test_a_hash_that_nobody_will_be_asked_for_next_is_no_excuse(tmp_path, offered, kind):
+    here = GuardedWorld(tmp_path, calculate_ha1=False, algorithms=offered)
+    ha1s = ha1s_of(b"bob", b"example.com", b"builder")
+    here.database.columns[b"bob"] = [each if each == ha1s[kind] else None for each in ha1s]
+    bob = Phone(here, b"bob", b"builder")
+    assert bob.send(headers=bob.answering(bob.asked()[-1]))[0].status == 401
+    assert [event for _, event, _ in here.log.events] == ["login refused"]
 
 
 def test_who_has_no_password_does_not_get_in_without_one(here: GuardedWorld) -> None:
@@ -578,6 +622,11 @@ def test_a_policy_may_look_behind_an_alias_and_ask_anybody(tmp_path: Path) -> No
         assert {each.realm for each in challenges(answer)} == {b"elsewhere"}
     others = [(False, b"sip:%b@example.com" % name) for name in (b"bob", b"eve")]
     assert seen == [(True, b"sip:a%20lice@example.com"), *others]
+    for uri in (b"sip:example.com", b"tel:+4930"):
+        zoe.send(b"MESSAGE", uri=uri)
+    assert len(here.database.asked) == 3, "those are nobody's alias"
+    here.database.aliases[b"odd", b"example.org"] = (b"bob", b"example.com\r\nX: y")
+    assert (zoe.send(b"MESSAGE", uri=b"sip:odd@example.org")[0].status, len(seen)) == (400, 5)
 
 
 # -- when it cannot be decided ----------------------------------------------------------------
@@ -594,6 +643,30 @@ def test_only_hashes_that_some_user_has_are_asked_for(tmp_path: Path) -> None:
     here.worker.toolbox.find_password = here.auth.offer  # who gives passwords has all hashes
     here.auth.offer((True, False, False))
     assert len(alice.asked()) == 2
+
+
+@pytest.mark.parametrize(
+    ("hashes", "again"),
+    [
+        ((True, True, True), [(b"MD5", True)]),
+        ((False, True, True), [(b"SHA-512-256", False), (b"SHA-256", False)]),
+    ],
+)
+def test_who_fails_is_offered_the_weaker_hashes_that_some_user_has(tmp_path, hashes, again):
+    here = GuardedWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_512_256))
+    here.auth.offer(hashes)
+    guesser = Phone(here, b"alice", b"guess")
+    (answer,) = guesser.send(headers=guesser.answering(guesser.asked()[1]))
+    assert [(each.algorithm, each.stale) for each in challenges(answer)] == again
+
+
+def test_who_goes_to_another_worker_to_wait_has_not_guessed(
+    here: GuardedWorld, alice: Phone
+) -> None:
+    line = alice.answering(alice.asked()[0])
+    here.worker.hand_over = lambda listener, source, data: True
+    assert alice.send(headers=line) == []
+    assert (here.count("sipherd:auth_wrong"), here.log.events, here.database.asked) == (0, [], [])
 
 
 def test_with_plain_passwords_every_algorithm_is_asked_for(alice: Phone) -> None:
@@ -649,10 +722,11 @@ def test_a_policy_asks_by_itself(tmp_path: Path) -> None:
     async def policy(request: Request) -> None:
         request.challenge(*([b"sales"] if request.method == "MESSAGE" else []))
 
-    alice = Phone(GuardedWorld(tmp_path, policy=policy), b"alice", b"wonderland")
-    found = {each: alice.asked(each)[0] for each in (b"REGISTER", b"INVITE", b"MESSAGE")}
-    assert [(each.header, each.realm, each.stale) for each in found.values()] == [
-        (b"Authorization", b"example.com", False),
+    here = GuardedWorld(tmp_path, policy=policy, domains=(b"example.com", b"example.org"))
+    alice, to = Phone(here, b"alice", b"wonderland"), b"sip:alice@example.org"
+    found = [alice.asked(each, to=to)[0] for each in (b"REGISTER", b"INVITE", b"MESSAGE")]
+    assert [(each.header, each.realm, each.stale) for each in found] == [
+        (b"Authorization", b"example.org", False),
         (b"Proxy-Authorization", b"example.com", False),
         (b"Proxy-Authorization", b"sales", False),
     ]
@@ -680,6 +754,31 @@ def test_an_identity_header_does_not_make_a_name_ones_own(here: GuardedWorld, al
     given = alice.asked(INVITE, headers=said, **call)[0]
     line = alice.answering(given, INVITE, target=b"sip:x@example.org")
     assert alice.send(INVITE, said + line, **call)[-1].status == 403
+
+
+@pytest.mark.parametrize(
+    ("options", "host", "domain"),
+    [
+        ({"realm": b"office"}, b"example.com", b"example.com"),
+        ({"realm": b"office", "use_domain": False}, b"example.org", b"example.org"),
+        ({"use_domain": False}, b"shop.example.org", b"example.com"),  # anybody can invent that
+        ({"realm": b"example.com"}, b"shop.example.org", b"example.com"),  # she has no row there
+        ({}, b"bank.example", b"example.com"),
+    ],
+)
+def test_who_it_is_if_any_address_will_do(tmp_path, options, host, domain):
+    async def policy(request: Request) -> None:
+        user = await request.authorize(own=False)
+        if user is not None:
+            request.reply(200, user.aor.decode())
+
+    here = GuardedWorld(tmp_path, policy=policy, **options)
+    for domains in (here.worker.identity.domains, here.rules.domains):
+        domains.replace([[b"example.org", None, b"1"]])
+    here.database.domains = [b"example.com", None]
+    alice, to = Phone(here, b"alice", b"wonderland"), b"sip:bob@" + host
+    line = alice.answering(alice.asked(to=to)[0])
+    assert alice.send(headers=line, to=to)[0].reason == b"alice@" + domain
 
 
 def test_whose_call_it_is_does_not_depend_on_the_realm(tmp_path: Path) -> None:
@@ -768,7 +867,10 @@ def test_who_withholds_his_number_is_asked_in_his_own_domain(tmp_path: Path) -> 
 
 def test_a_realm_that_a_policy_names_is_for_all_domains(tmp_path: Path) -> None:
     async def policy(request: Request) -> None:
-        await request.authorize(realm="office")
+        if await request.authorize(realm="office"):
+            request.reply(200)
 
     alice = Phone(GuardedWorld(tmp_path, policy=policy), b"alice", b"wonderland")
-    assert {each.realm for each in alice.asked(to=b"sip:alice@example.net")} == {b"office"}
+    given = alice.asked(to=b"sip:alice@example.net")
+    assert {each.realm for each in given} == {b"office"}
+    assert alice.send(headers=alice.answering(given[0]), to=b"sip:alice@office")[0].status == 200

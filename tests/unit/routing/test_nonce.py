@@ -31,14 +31,17 @@ def test_no_two_are_the_same():
 
 
 def test_where_any_node_may_get_it_a_nonce_names_who_counts_its_uses():
-    here, other = nonces(1, node=7), nonces(2, node=65_535)
+    here, other = nonces(1, node=7), nonces(2, node=65_287)  # 0xff07
     made = {here.make(NOW, REALM, 3, b"") for _ in range(50)}
     assert len({serial_of(each) for each in made}) == 50
     assert {each[12:16] for each in made} == {b"0007"}
+    assert all(serial_of(each) == int(each[12:28], 16) for each in made)
+    assert serial_of(b"0" * 44) == 1
     one = made.pop()
     assert other.issued_ms(one, REALM, 3, b"") == NOW
     assert here.counts(one)
     assert not other.counts(one)
+    assert not here.counts(other.make(NOW, REALM, 3, b""))
     assert nonces().counts(one)
 
 

@@ -70,6 +70,16 @@ def test_a_phone_may_have_hashed_the_name_with_its_domain(kit):
     assert status(kit.advance(2)) == 200
 
 
+def test_the_policy_is_told_the_realm(tmp_path):
+    (script := tmp_path / "realm.py").write_text(POLICY.replace("PASSWORDS.get(name)", "realm"))
+    settings = tmp_path / "sipherd.toml"
+    settings.write_text('[auth]\nrealm = "office"\n[metrics]\ncounters = ["asked"]\n')
+    kit = PolicyKit(script, settings=settings, domains=["example.com"])
+    kit.web.answers["http://192.0.2.80/"] = (200, b"")
+    log_in(kit, "alice", "office")
+    assert status(kit.advance(0.6)) == 200
+
+
 def test_who_does_not_exist_is_asked_again_as_a_wrong_password_is(kit):
     log_in(kit, "nobody")
     stranger = kit.advance(0.6)
@@ -102,6 +112,7 @@ def test_a_source_that_is_slow_is_not_waited_for(tmp_path):
 def test_an_error_spoils_one_question_alone(kit):
     log_in(kit, "broken")
     assert status(kit.advance(0.6)) == 503
+    assert "KeyError" in kit.log[-1]
     for user in ("odd", "none"):
         log_in(kit, user)
         assert status(kit.advance(0.6)) == 503
@@ -122,7 +133,7 @@ def test_a_name_with_its_domain_has_all_hashes():
         (b"0x" + b"aB" * 16, [b"aB" * 16, None, None]),
         (b"0x" + b"a" * 64, [None, b"a" * 64, None]),
         (b"0x" + b"a" * 33, [*ha1s_of(b"alice", b"example.com", b"0x" + b"a" * 33)]),
-        (b"p" * 256, [*ha1s_of(b"alice", b"example.com", b"p" * 256)]),
+        (b"p " * 128, [*ha1s_of(b"alice", b"example.com", b"p " * 128)]),
     ],
 )
 def test_a_hash_stands_in_the_column_of_its_kind(password, hashes):

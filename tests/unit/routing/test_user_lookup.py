@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from proxy.limits.bounds import PENDINGS
 from proxy.routing.auth.answer_cache import ABSENT, FOUND
 from proxy.routing.auth.nonce import Nonces
 from proxy.routing.auth.user_lookup import Inquiry
-from proxy.routing.questions.pending import LATE
+from proxy.routing.questions.pending import LATE, Pending
 from tests.unit.routing.authenticating import LIFETIME_MS, Fetched, GuardedWorld, Phone
 from workers.testing.fake_worker import SECRET
 
@@ -170,6 +171,14 @@ def test_waiters_of_one_user_are_bounded(workers):
     assert alice.send(headers=alice.answering(alice.asked()[0]))[0].status == 503
     first.database.answer()
     assert statuses(first) == [200] * 64
+
+
+def test_a_worker_with_too_many_questions_asks_none(tmp_path: Path) -> None:
+    world = GuardedWorld(tmp_path)
+    for _ in range(PENDINGS):
+        world.worker.pendings.begin(Pending(), 9.0, world.worker.now)
+    assert Phone(world, b"alice", b"wonderland").register() == 503
+    assert (world.database.asked, world.auth.user_lookup.away) == ([], False)
 
 
 def test_a_refused_statement_is_the_trouble_of_its_user_alone(workers):

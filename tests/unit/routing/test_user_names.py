@@ -40,7 +40,10 @@ def alice(here: GuardedWorld) -> Phone:
         (b"INVITE", b"sip:bob@example.com;user=phone", b"sip:bob@example.com", True),
         (b"INVITE", b"sip:%2B49@example.com", b"sip:+49@example.com", True),
         (b"INVITE", b"sip:bob@192.0.2.77;user=phone", b"sip:bob@192.0.2.77", True),
+        (b"INVITE", b"sip:+49@example.com", b"sip:%2B49@example.com", True),
+        (b"INVITE", b"tel:+4930", b"TEL:+4930", True),
         (b"INVITE", b"tel:+49900", b"tel:+4930", False),
+        (b"INVITE", b"tel:+49900", b"sip:example.com", False),
         (b"INVITE", b"sip:0900@example.com", b"sip:bob@example.com", False),
         (b"INVITE", b"sip:0900@example.com", b"sip:example.com", False),
         (b"INVITE", b"sip:bob@example.org", b"sip:bob@example.com", False),
@@ -129,22 +132,34 @@ def test_one_realm_for_two_domains(tmp_path):
         (b"2", b"example.com"): 401,
         (b"2", b"a.example.org"): 200,  # also with the domain in the name
     }
+    here.wait(4)
+    assert Phone(here, b"carol", b"guess").register() == 401  # so her namesake is as good as new
+    database.rows_of[b"carol", b"a.example.org"] = [b"new", None, None, None]
+    phone, to = Phone(here, b"carol", b"new"), b"sip:carol@a.example.org"
+    phone.call_id = b"new"
+    assert phone.send(headers=phone.answering(phone.asked(to=to)[0]), to=to)[-1].status == 200
 
 
 @pytest.mark.parametrize(
-    ("name", "written"),
-    [(b"dave", b"dave"), (b"dave", b"dave@example.com"), (b"d@example.org", b"d@example.org")],
+    ("name", "domain", "written"),
+    [
+        (b"dave", b"example.org", b"dave"),
+        (b"dave", b"example.com", b"dave"),
+        (b"dave", b"example.com", b"dave@example.com"),
+        (b"d@example.org", b"example.com", b"d@example.org"),
+    ],
 )
-def test_who_lacks_a_hash_is_no_guesser_wherever_he_was_found(tmp_path, name, written):
+def test_who_lacks_a_hash_is_no_guesser_wherever_he_was_found(tmp_path, name, domain, written):
     """At the realm though he registers in another domain, or by a name with a domain in it."""
     domains = (b"example.com", b"example.org")
     here = GuardedWorld(tmp_path, realm=b"example.com", domains=domains, calculate_ha1=False)
     md5 = ha1s_of(name, b"example.com", b"pw")[0]
-    here.database.rows_of[name, b"example.com"] = [None, md5, None, None]
+    here.database.rows_of[name, domain] = [None, md5, None, None]
     phone, to = Phone(here, written, b"guess"), b"sip:dave@example.org"
     for given, reasons in zip(phone.asked(to=to, sender=to), ([], ["wrong password"]), strict=True):
         assert phone.send(headers=phone.answering(given), to=to, sender=to)[-1].status == 401
-        assert [fields["reason"] for _, _, fields in here.log.events] == reasons
+        told = [(fields["realm"], fields["reason"]) for _, _, fields in here.log.events]
+        assert told == [(b"example.com", reason) for reason in reasons]
 
 
 @pytest.mark.parametrize("domains", [(b"example.com",), (b"192.0.2.100", b"example.com")])
@@ -161,21 +176,34 @@ def test_a_user_is_himself_at_our_address(tmp_path, domains):
 
 def test_who_had_a_password_for_our_address_keeps_it(tmp_path):
     """Version 0.1.0 took the address for the realm, and the hashes were made for that."""
-    here = GuardedWorld(
-        tmp_path,
-        domains=(b"192.0.2.100", b"example.com"),
-        algorithms=(MD5,),
-        calculate_ha1=False,
-    )
-    here.database.users = {}
-    ha1 = ha1s_of(b"alice", b"192.0.2.100", b"old")[0]
-    here.database.rows_of[b"alice", b"192.0.2.100"] = [None, ha1, None, None]
-    phone = Phone(here, b"alice", b"old")
-    to = b"sip:alice@192.0.2.100"
-    (given,) = phone.asked(to=to)
-    (given,) = challenges(phone.send(headers=phone.answering(given), to=to)[0])
-    assert (given.realm, given.stale) == (b"192.0.2.100", True)
+    old, new = b"192.0.2.100", b"example.com"
+    here = GuardedWorld(tmp_path, domains=(old, new), calculate_ha1=False)
+    for realm, password in ((old, b"old"), (new, b"of a namesake")):
+        ha1 = ha1s_of(b"alice", realm, password)[0]
+        here.database.rows_of[b"alice", realm] = [None, ha1, None, None]
+    phone, to = Phone(here, b"alice", b"guess"), b"sip:alice@192.0.2.100"
+    asked = phone.asked(to=to)[:1]
+    for _ in range(4):
+        asked += challenges(phone.send(headers=phone.answering(asked[-1]), to=to)[0])[:1]
+    assert [(each.realm, each.algorithm, each.stale) for each in asked] == [
+        *((new, b"SHA-256", False), (new, b"MD5", True)),
+        *((old, b"SHA-256", True), (old, b"MD5", True)),
+        (new, b"SHA-256", False),  # nothing is left to try
+    ]
+    phone.password, given = b"old", asked[3]
     assert phone.send(headers=phone.answering(given), to=to)[0].status == 200
+    call = {"uri": b"sip:x@198.51.100.66", "sender": to}
+    own = given._replace(header=b"Proxy-Authorization")
+    line = phone.answering(own, b"MESSAGE", nc=2, target=call["uri"])
+    (sent,) = here.deliver(phone.text(b"MESSAGE", line, **call), phone.source)
+    assert (sent.line, sent.header("Proxy-Authorization")) == ("MESSAGE sip:x@198.51.100.66", None)
+    (first,) = Phone(here, b"bob", b"").asked(b"MESSAGE", **call)[1:]
+    line = phone.answering(first, b"MESSAGE", target=call["uri"])
+    assert {each.realm for each in challenges(phone.send(b"MESSAGE", line, **call)[0])} == {old}
+    for seconds in (0, 301):  # a nonce that was used, and one that is too old
+        here.wait(seconds)
+        again = challenges(phone.send(headers=phone.answering(given), to=to)[0])
+        assert {(each.realm, each.stale) for each in again} == {(old, True)}
 
 
 def test_under_a_realm_of_its_own_our_address_is_no_other(tmp_path):
@@ -227,6 +255,7 @@ def test_an_alias_of_who_is_one_user_in_all_domains(tmp_path):
     for alias, user, status in (
         (b"sales", (b"alice", b"example.com"), 200),
         (b"boss", (b"bob", b"example.com"), 403),
+        (b"chief", (b"Alice", b"example.com"), 403),
         (b"partner", (b"alice", b"elsewhere.example"), 403),
     ):
         here.database.aliases[alias, b"example.org"], to = user, b"sip:%b@example.org" % alias

@@ -27,7 +27,8 @@ def test_a_domain_is_asked_for_where_it_tells_users_apart(use_domain, asked):
 )
 def test_an_alias_is_for_somebody_at_a_domain(row, found):
     """A database compares without case, and may have gaps."""
-    assert AliasQuestion(b"sales", b"example.com.").encode([row]) == found
+    other = [b"Sales", b"example.com", b"bob", b"example.com"]
+    assert AliasQuestion(b"sales", b"example.com.").encode([other, row]) == found
 
 
 def test_a_domain_is_the_same_however_it_is_written():
@@ -37,8 +38,27 @@ def test_a_domain_is_the_same_however_it_is_written():
         [b"alice", domain, None, own, None, None]
         for domain, own in zip((b"example.org", b"Example.COM."), hashes, strict=True)
     ]
-    question = SubscriberQuestion(b"alice", b"example.com", use_domain=False, calculate_ha1=False)
-    assert question.encode(rows) == question.encode(rows[1:])
+    for domain, row in ((b"example.com", rows[1]), (b"example.net", rows[0])):  # else the first
+        names = b"alice", b"example.org", domain
+        question = SubscriberQuestion(*names, use_domain=False, calculate_ha1=False)
+        assert question.encode(rows) == question.encode([row])
+
+
+@pytest.mark.parametrize(("more", "ha1b"), [([b" %b " % (b"3" * 32)], b"3" * 32), ([], None)])
+def test_a_name_with_its_domain_has_the_hash_of_its_own_column_alone(more, ha1b):
+    question = SubscriberQuestion(
+        b"a", b"b", use_domain=True, calculate_ha1=False, full_name=b"a@b"
+    )
+    record = question.encode([[b"a", b"b", None, b"0" * 32, b"1" * 64, b"2" * 64, *more]])
+    assert [subscriber.ha1_in(record, kind) for kind in range(3)] == [
+        ha1b or NOBODY[0],
+        *NOBODY[1:],
+    ]
+
+
+def test_a_hash_in_the_column_of_another_spoils_no_other():
+    record = subscriber.pack((b"1" * 64, b"2" * 64, None))
+    assert [subscriber.ha1_in(record, kind) for kind in range(2)] == [NOBODY[0], b"2" * 64]
 
 
 def test_a_subscriber_is_what_stands_for_the_password():
