@@ -119,6 +119,21 @@ def test_without_a_standing_queue_nothing_goes():
         assert found.active == is_active, "but what nobody waits for any more"
 
 
+def test_the_pressure_follows_the_delay_and_its_change_and_eases_without_a_queue():
+    found = shedder(target=0.01)
+    rise = 1.25 * 0.02  # in a tenth of a second with 20 ms too much
+    first = rise + 5 * (0.03 - 0.008)
+    left = first + 2 * rise - 1.25 * 0.01 - 5 * 0.03
+    course = [
+        *((0.0, 0, False), (0.008, 0, False), (0.008, 0, False)),  # below the target, though rising
+        *((0.03, 0, True), (0.03, first, True), (0.03, first + rise, True)),
+        *((0.03, first + 2 * rise, True), (0.0, left, True), (0.0, 0.93 * left - 0.0125, True)),
+    ]
+    for number, (standing, pressure, is_active) in enumerate(course, 1):
+        found.observe(standing, standing, number / 10)
+        assert (found.pressure, found.active) == (pytest.approx(pressure), is_active)
+
+
 def test_twice_the_capacity_is_brought_down_and_held():
     queue = Queue(shedder())
     assert max(queue.run(3, 0.95)) < 0.02
@@ -148,7 +163,7 @@ def test_a_retransmission_has_the_fate_of_its_original():
     assert len(others | {draw(bytes(256), 7)}) == 257, "each byte counts"
     assert draw(first, 7) != draw(first, 8)
     assert draw(first + b"x" * 400, 7) == draw(first + b"x" * 300, 7)
-    assert draw(b"", 7) == draw(b"abc", 7) == 7
+    assert draw(b"", 7) == draw(b"abc", 7) == Shedder(OverloadRules(), 2**32 + 7).salt == 7
 
 
 def test_draws_are_spread_evenly():
@@ -168,13 +183,17 @@ def test_refusals_have_a_budget():
 
 def test_what_the_kernel_dropped_was_turned_away_too():
     found = shedder(answers=100.0)
-    for number, silent in enumerate((0.45, 0.675, 0.7875), 1):  # 45 of 50, little by little
-        found.unread(50)
-        found.observe(0.1, 0.1, number * 0.05 + 1e-9)
+    for number, silent in enumerate((0.45, 0.675, 0.7875), 1):  # 90 of 100, little by little
+        found.unread(30)
+        found.unread(70)
+        found.observe(0.1, 0.1, number * 0.1)
         assert found.silent == pytest.approx(silent, abs=1e-4)
     for now in (2.0, 3.0):
         found.observe(0.0, 0.0, now)
     assert found.silent == 0, "those who are few again are all told"
+    found.unread(16)
+    found.observe(0.0, 0.0, 3.1)
+    assert found.silent == pytest.approx(6 / 16 / 2)
 
 
 def test_under_pressure_what_has_waited_for_long_goes_first():
@@ -196,11 +215,13 @@ def test_under_pressure_what_has_waited_for_long_goes_first():
     found.note_age(0)  # nobody knows
     assert found.verdict(INVITE, 0xFFFFFFFF) == ADMIT
     found.date(0.6, 0.6, 10**12)
-    found.note_age(10**12 - 550 * 10**6)
-    assert found.verdict(INVITE, 0xFFFFFFFF) == DROP
+    for age_ms, fate in ((450, REFUSE), (550, DROP)):
+        found.note_age(10**12 - age_ms * 10**6)
+        assert found.verdict(INVITE, 0xFFFFFFFF) == fate
     found.date(0.0, 0.0, 10**12)
     assert not found.aged
     assert not found.late
+    assert found.verdict(INVITE, 0) == ADMIT, "nor does the lowest draw go without a share"
 
 
 def test_a_long_pause_counts_as_a_short_one():
@@ -226,12 +247,12 @@ def test_phones_that_are_registered_stay_so_for_longest():
     """Half of the work has to go: all keep-alives, then others by what they cost."""
     found = shedder()
     for number in range(200):
-        for kind in ORDER:
+        for kind in (*ORDER, REFRESH):
             found.verdict(kind, 0xFFFFFFFF)
         found.observe(0.0, 0.0, number * 0.06)
         found.pressure = 0.5
     found.observe(0.0, 0.0, 13.0)
-    others = (found.pressure * (1 + 1 + 7 + 3 + 1) - 1) / (1 + 7 + 3)
+    others = (found.pressure * (1 + 1 + 7 + 3 + 2) - 1) / (1 + 7 + 3)
     assert found.threshold(OPTIONS) == 65_536
     assert found.threshold(INVITE) == pytest.approx(65_536 * others, abs=2)
     assert found.threshold(REFRESH) == 0
@@ -281,7 +302,7 @@ def test_a_load_below_the_target_drops_nothing_and_saves_nothing_up():
 
 
 def test_the_second_gain_is_that_of_the_error_and_the_third_that_of_its_change():
-    assert step(Gains(0.0, -50.0, 0.0), 0.5, 0.7, Course(0.0, -0.1))[0] == 1_000
+    assert step(Gains(0.0, -50.0, 0.0), 0.5, 0.7, Course(-0.3, -0.1))[0] == 1_000
     gains = Gains(0.0, 0.0, -100.0)
     rate, course = step(gains, 0.5, 0.6, Course())
     assert (rate, step(gains, 0.5, 0.6, course)[0]) == (1_000, 0)
@@ -314,7 +335,7 @@ def test_a_controller_settles_where_the_load_is_on_target():
 def test_a_new_timekeeper_goes_on_from_the_rate_in_force():
     gains = Gains()
     assert step(gains, 0.5, 0.5, resume(gains, 4000))[0] == 4000
-    assert resume(Gains(0.0), 4000) == Course()
+    assert resume(Gains(0.0), 4000) == resume(Gains(25.0), 4000) == Course()
 
 
 # -- rates ------------------------------------------------------------
@@ -348,3 +369,5 @@ def test_all_and_none():
 
 def test_an_algorithm_is_known_in_any_case_and_by_its_former_name():
     assert [number_of(name) for name in ("Feedback", "history")] == [FEEDBACK, SBT]
+    with pytest.raises(ValueError, match=r"no algorithm x: use one of TAILDROP, .*, HISTORY"):
+        number_of("x")

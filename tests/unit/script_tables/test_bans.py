@@ -6,7 +6,7 @@ from ipaddress import ip_network
 
 from proxy.limits.source import Trusted, source_of
 from proxy.script_tables.bans import follow
-from proxy.script_tables.record import Record, encode
+from proxy.script_tables.record import Part, Record, encode
 from proxy.shm.sources import Sources
 
 WALL, NOW = 1_700_000_000_000, 50_000
@@ -14,9 +14,10 @@ WALL, NOW = 1_700_000_000_000, 50_000
 
 def test_a_ban_holds_for_its_time_until_it_is_lifted_and_for_nobody_trusted():
     sources = Sources.create(None, 16, unit=1_000, density=3, seed=7)
-    banned = Record().set(1, WALL + 60_000, (5, 1), WALL)
+    banned = Record(parts=(Part((4, 2), 1, WALL + 9, 1), Part((5, 1), 1, WALL + 60_000, 1)))
     lifted = banned.removed((6, 1), WALL)
     name = b"\x00192.0.2.1"
+    assert not follow(sources, Trusted([]), b"\0no address", encode(banned), WALL, NOW)
     assert follow(sources, Trusted([]), name, encode(banned), WALL, NOW)
     assert sources.banned(NOW) == [(source_of("192.0.2.1"), 60_000)]
     assert not follow(sources, Trusted([]), name, encode(lifted), WALL, NOW)

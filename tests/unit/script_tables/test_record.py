@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -94,6 +96,31 @@ def test_what_a_change_leaves_of_a_record():
     assert [each.newest for each in (record, Record(now))] == [live.begun[0], now[0]]
     changed = record._replace(parts=(over, live._replace(changes=2, ends_ms=NOW + 1)))
     assert changed.merged(record) == record.merged(changed) == changed
+
+
+def test_of_a_text_and_numbers_the_last_said_holds():
+    """A node that had not heard of the one has said the other."""
+    text, early, late, own = (
+        Part(mark(NOW - 9, 1), 1, NOW + 9, b"x"),
+        Part(mark(NOW - 8, 1), 1, NOW + 5, 2),
+        Part(mark(NOW - 7, 1), 1, NOW + 7, 4),
+        Part(mark(NOW, 2), 1, NOW + 7, 1),
+    )
+    record = Record(parts=(text, early, late))
+    assert record.value(NOW) == 6
+    assert counted(record, 2).parts == (text, early, late, own)
+    assert counted(record, 1).parts == (text, early, late._replace(changes=2, value=5))
+    assert Record(parts=(early, text._replace(begun=own.begun))).value(NOW) == b"x"
+    assert Record(until_ms=FOR_EVER).removed(own.begun, NOW).until_ms == FOR_EVER
+
+
+def test_nodes_agree_on_any_two_states_of_a_part():
+    states = [(1, NOW, b"x"), (1, NOW, 7), (1, NOW + 1, 6), (70_000, NOW, 5)]  # the later holds
+    bodies = [encode(Record(parts=(Part(mark(NOW, 1), *state),))) for state in states]
+    for before, after in pairwise(bodies):
+        assert CODEC.merge(before, after) == CODEC.merge(after, before) == after
+    assert decode(bodies[-1]).parts[0].changes == 70_000
+    assert not any(CODEC.sound(body[:-1]) for body in bodies)
 
 
 def test_of_too_many_nodes_that_count_the_last_are_known():

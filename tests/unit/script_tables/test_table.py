@@ -9,8 +9,8 @@ import pytest
 
 from proxy.limits import counters as ids
 from proxy.limits.bounds import SCRIPT_KEY_BYTES, SCRIPT_VALUE_BYTES
-from proxy.script_tables.record import FOR_EVER, Record, decode, encode
-from proxy.script_tables.table import ScriptTable, Writer, sweep
+from proxy.script_tables.record import FOR_EVER, Part, Record, decode, encode
+from proxy.script_tables.table import ScriptTable, Writer, commit, sweep
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.script_records import ScriptRecords
 from proxy.versions.hlc import HybridClock
@@ -43,7 +43,7 @@ def test_what_is_kept(bench):
     table.set("zero", 0)
     assert table.get("zero", 5) == table.setdefault("zero", 5) == 0
     table.set("a", "Zoë")
-    assert table.get(b"a") == "Zoë".encode()
+    assert (table.get(b"a"), table.get("A")) == ("Zoë".encode(), None)
     assert table.setdefault("a", b"other") == "Zoë".encode()
     assert table.setdefault("b", 4) == 4
     assert [table.increment("b"), table.increment("b", -3), table.increment("c")] == [5, 2, 1]
@@ -74,7 +74,7 @@ def test_how_long(bench):
     bench.now_ms += 1
     assert table.get("usual") is None
     assert bench.sweep() == 1
-    assert bench.records.units == 1
+    assert (bench.records.units, bench.records.expires_at(b"x\0ever")) == (1, FOR_EVER)
     table.remove("ever")
     assert bench.records.units == 0  # though a record says so
     assert bench.records.expires_at(b"x\0ever") == bench.now_ms + 600_000, "and is asked about then"
@@ -91,8 +91,11 @@ def test_a_number_that_was_written_as_a_text_keeps_its_end(bench):
     bench.table.set("a", "5", seconds=10)
     assert bench.table.increment("a") == 6
     assert bench.table.look("a") == (6, bench.now_ms + 10_000)
-    bench.table.set("a", 1, seconds=5)
-    assert bench.table.look("a") == (1, bench.now_ms + 5_000)
+    bench.table.set("a", 0, seconds=5)
+    assert (bench.table.look("a"), bench.table.look("b")) == ((0, bench.now_ms + 5_000), None)
+    parts = Part((1, 2), 1, bench.now_ms + 9, b"before"), Part((2, 3), 1, bench.now_ms + 7, b"last")
+    bench.records.commit(b"x\0b", 0, encode(Record(parts=parts)), FOR_EVER, 1)
+    assert bench.table.look("b") == (b"last", bench.now_ms + 7)
 
 
 def test_who_changes_something_is_asked_before(bench):
@@ -105,10 +108,12 @@ def test_who_changes_something_is_asked_before(bench):
 
 
 def test_a_number_has_a_bound_however_it_grows(bench):
-    bench.table.set("a", 2**62)
-    with pytest.raises(ValueError, match="at most"):
-        bench.table.increment("a")
-    assert bench.table.get("a") == 2**62
+    for sign in (1, -1):
+        bench.table.set("a", sign * (2**62 - 1))
+        bench.table.increment("a", sign)
+        with pytest.raises(ValueError, match="at most"):
+            bench.table.increment("a", sign)
+        assert bench.table.get("a") == sign * 2**62
     bench.table.set("a", "9" * 18)
     with pytest.raises(ValueError, match="at most"):
         bench.table.increment("a", 2**62)
@@ -130,6 +135,8 @@ def test_who_finds_a_record_changed_meanwhile_begins_anew(bench):
 
     ours = ScriptTable("x", bench.records, 60, Writer(2, HybridClock(), now_ms, bench.counters))
     assert (ours.increment("a"), bench.table.get("a"), bench.records.units) == (10, 10, 1)
+    parts = decode(bench.records.read(b"x\0a")).parts
+    assert {part.begun[1]: part.value for part in parts} == {1: 9, 2: 1}, "each node in its own"
 
 
 def test_a_change_that_a_lock_costs_is_counted(bench):
@@ -146,6 +153,9 @@ def test_a_damaged_record_goes(bench):
     bench.records.commit(b"x\0torn", 0, b"\xff" * 40, bench.now_ms - 1, 1)
     assert bench.table.get("torn") is None
     assert bench.sweep() == 1
+    _, stamp = bench.records.snapshot(b"x\0whole")
+    assert commit(bench.records, b"x\0whole", stamp, None, bench.counters), "as other nodes may ask"
+    assert bench.records.count == 0
 
 
 def test_what_ran_out_stays_as_long_as_a_peer_may_be_late(bench):
@@ -197,8 +207,9 @@ def test_what_a_table_takes(bench):
     assert [table.get(long + "1"), table.get(long + "2"), table.get(long)] == [1, 2, None]
     digest = blake2b(f"{long}1".encode(), digest_size=16).digest()
     assert bench.records.read(b"x\0" + long[:-16].encode() + digest), "so all nodes know it"
-    table.set("a", "v" * SCRIPT_VALUE_BYTES)
-    for refused in ("v" * (SCRIPT_VALUE_BYTES + 1), 2**62 + 1, -(2**62) - 1):
+    table.set(long, "v" * SCRIPT_VALUE_BYTES)
+    assert bench.records.read(b"x\0" + long.encode()), "that one is short enough"
+    for refused in ("ü" + "v" * (SCRIPT_VALUE_BYTES - 1), 2**62 + 1, -(2**62) - 1):
         with pytest.raises(ValueError, match="in a table"):
             table.set("a", refused)
     for odd in (None, 1.5, ["a"]):
