@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
 
+from proxy.constants import reason_phrase
 from proxy.limits.counters import STORAGE_PARKED, STORAGE_PARKED_LATE, STORAGE_PARKED_REFUSED
 from proxy.registrar.binding import Binding, encode
 from proxy.routing.storage.delayed_answers import DelayedAnswers
@@ -39,6 +40,7 @@ class Request:
     message: Any = field(default_factory=lambda: SimpleNamespace(call_id=b"call"))
 
     def answer(self, status: int, reason: bytes, headers: bytes, body: bytes) -> None:
+        assert (reason, body) == (reason_phrase(status), b"")
         self.answers.append((status, headers))
 
 
@@ -136,8 +138,10 @@ def test_who_waits_too_long_gets_503():
     assert counters == {STORAGE_PARKED: 3, STORAGE_PARKED_LATE: 1}
     place.expire(5.0)
     assert requests[2].answers == [(503, RETRY)]
+    for position in (4, 5):
+        hold(place, position, 5.0)
     place.expire(9.0)
-    assert counters[STORAGE_PARKED_LATE] == 2
+    assert counters[STORAGE_PARKED_LATE] == 4
 
 
 def test_whose_row_is_refused_gets_500_and_nobody_else():
@@ -177,13 +181,14 @@ def test_a_refused_row_is_known_before_its_answer_has_to_wait():
     binding = Binding(b"sip:alice@192.0.2.7", b"call")
     binding.version = place.clock.tick(1)
     RefusalLog(place.refusals.page).add({mark_of(AOR, binding.version)}, 9)
-    table = Table(9, encode([binding]))
+    table = Table(9, encode([Binding(b"sip:alice@192.0.2.6", b"call"), binding]))
     for changed in (True, False):
         request = Request()
         assert place.hold(request, Saved(changed), table, 0.0)  # type: ignore[arg-type]
         assert request.answers == [(500, b"")]
     other = Request(message=SimpleNamespace(call_id=b"another phone"))
-    assert not place.hold(other, Saved(False), table, 0.0)  # type: ignore[arg-type]
+    for each in (table, Table(9, b"no record"), Table(9)):
+        assert not place.hold(other, Saved(False), each, 0.0)  # type: ignore[arg-type]
 
 
 def test_where_too_many_are_refused_all_come_again():
@@ -193,7 +198,8 @@ def test_where_too_many_are_refused_all_come_again():
     early, late = (hold(place, position)[1] for position in (5, 6))
     log.add(range(REMEMBERED + 1), 5)
     again = RefusalLog(place.refusals.page)  # by a process that takes its place
-    again.add({9_999}, 6)
+    place.release()
+    again.add(range(10_000, 10_000 + REMEMBERED), 6)  # so many are known one by one
     ring.durable = 6
     place.release()
     assert [early.answers, late.answers] == [[(503, RETRY)], [(200, b"Contact: x\r\n")]]

@@ -8,7 +8,7 @@ import pytest
 
 from proxy.constants import reason_phrase
 from proxy.registrar.binding import Binding, encode
-from proxy.routing.policy.request import Policy
+from proxy.routing.policy.request import Policy, Request
 from proxy.routing.questions.pending import LATE, Pending
 from proxy.routing.storage.sql_only import SqlOnlyClient
 from proxy.storage.kinds import Fields, Kind, Status
@@ -26,7 +26,8 @@ class Node(World):
     """A node without registrations of its own."""
 
     def __init__(self, folder: Path, policy: Policy | None = None, capacity: int = 100) -> None:
-        super().__init__(folder, policy, capacity=capacity)
+        listeners = ("192.0.2.100:5060", "192.0.2.100:5070")
+        super().__init__(folder, policy, capacity=capacity, listeners=listeners)
         self.asked: list[tuple[int, Fields, Pending]] = []
         self.worker.remote = SqlOnlyClient(self.worker, self.ask, b"Retry-After: 7\r\n")
         self.alice = Telephone("alice", ALICE)
@@ -51,12 +52,12 @@ def node(tmp_path: Path) -> Node:
 
 def test_a_phone_is_registered_by_the_database(node):
     register = node.alice.register().replace(b"REGISTER sip:", b"REGISTER sip:alice@")
-    assert node.deliver(register, ALICE) == node.deliver(register, ALICE) == []
+    assert node.deliver(register, ALICE, 1) == node.deliver(register, ALICE, 1) == []
     ((kind, fields, _),) = node.asked
-    assert (kind, fields) == (Kind.REGISTER, [register, ALICE.sockaddr, b"192.0.2.100:5060"])
+    assert (kind, fields) == (Kind.REGISTER, [register, ALICE.sockaddr, b"192.0.2.100:5070"])
     contact = b"Contact: <sip:alice@192.0.2.1:5060>;expires=60\r\n"
-    (answer,) = node.answer(StorageResult(Status.ANSWERED, [[b"200", b"Fine", contact]]))
-    assert (answer.line, answer.to) == ("200 Fine", ALICE)
+    (answer,) = node.answer(StorageResult(Status.ANSWERED, [[b"202", b"Fine", contact]]))
+    assert (answer.line, answer.to) == ("202 Fine", ALICE)
     assert answer.header("Contact") == "<sip:alice@192.0.2.1:5060>;expires=60"
 
 
@@ -70,14 +71,20 @@ def test_without_the_database_nobody_is_registered(node, result):
 
 
 def test_a_full_worker_asks_nothing(tmp_path):
-    node = Node(tmp_path, capacity=1)
+    seen = []
+
+    async def policy(request: Request) -> None:
+        seen.append(request.method)
+        request.save()
+
+    node = Node(tmp_path, policy, capacity=1)
     for request in (node.alice.register(), node.alice.request("INVITE", "sip:bob@example.com")):
         assert [one.message.status for one in node.deliver(request, ALICE)] == [503]
-    assert node.asked == []
+    assert (node.asked, seen) == ([], ["REGISTER"])
 
 
 def test_who_is_called_is_looked_up_each_time(node):
-    assert node.call("sip:bob@example.com") == ["192.0.2.1:5060 100 Trying"]
+    assert node.call("sip:%62ob@192.0.2.100") == ["192.0.2.1:5060 100 Trying"]
     kind, fields, _ = node.asked[-1]
     assert (kind, fields) == (Kind.LOOKUP, [b"bob@example.com"])
     binding = Binding(b"sip:bob@192.0.2.2:5060")
@@ -91,6 +98,17 @@ def test_who_is_called_is_looked_up_each_time(node):
     node.call("sip:bob@example.com")
     (answer,) = node.answer(StorageResult(Status.ANSWERED, [[b"no record"]]))
     assert (answer.message.status, node.location.count) == (404, 0)
+
+
+def test_a_call_that_is_cancelled_meanwhile_rings_nowhere(node):
+    invite = node.alice.request("INVITE", "sip:bob@example.com")
+    node.deliver(invite, ALICE)
+    sent = node.deliver(invite.replace(b"INVITE", b"CANCEL"), ALICE)
+    binding = Binding(b"sip:bob@192.0.2.2:5060")
+    binding.expires = node.worker.wall + 3_600
+    sent += node.answer(StorageResult(Status.ANSWERED, [[encode([binding])]]))
+    assert [(one.to, one.line[:3]) for one in sent] == [(ALICE, "200"), (ALICE, "487")]
+    assert node.log.events == []
 
 
 def test_a_policy_that_forgets_to_answer_is_found_out_here_too(tmp_path):
@@ -113,10 +131,25 @@ def test_what_was_looked_up_is_forgotten_five_seconds_after_the_last_time(node):
         node.call(f"sip:{user}@example.com")
         node.answer(StorageResult(Status.ANSWERED, [[encode([binding])]]))
         node.wait(1)
-    for since, users in ((5.9, "bob carol dave"), (7.1, "bob"), (7.9, "bob"), (8.1, "")):
+    for since, users in ((5.9, "bob carol dave"), (7.1, "bob"), (7.9, "bob"), (8.0, "")):
         node.worker.remote.expire(node.started + since)
         known = sorted(key.partition(b"@")[0].decode() for key, _ in node.location.scan(0, 999)[0])
         assert known == users.split()
+
+
+def test_a_record_without_room_is_counted_and_no_error(node):
+    record = encode([Binding(b"sip:bob@192.0.2.2:5060")])
+    for number in range(node.location.capacity + 1):
+        node.worker.remote.keep(b"%d" % number, record)
+    assert node.worker.registrar.faults.full == 1
+
+
+def test_a_policy_is_asked_about_a_uri_that_nobody_can_read(tmp_path):
+    async def policy(request: Request) -> None:
+        request.reply(404)
+
+    node = Node(tmp_path, policy)
+    assert node.call("sip:bob@eve@example.com", "MESSAGE") == ["192.0.2.1:5060 404 Not Found"]
 
 
 @pytest.mark.parametrize("result", [AWAY, LATE])

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import datetime
+from decimal import Decimal
 from itertools import pairwise
 
 import pytest
@@ -9,9 +11,11 @@ import pytest
 from proxy.storage.provisioned import (
     BUCKETS,
     KEYS,
+    LARGEST,
     USUAL,
     KnownRecord,
     KnownRecords,
+    added,
     bounds_of,
     first_version,
     is_sudden,
@@ -69,6 +73,25 @@ def test_nodes_with_the_same_rows_are_equal_however_these_came():
     assert one.root == other.root
 
 
+def test_buckets_differ_by_which_record_says_what():
+    one = known(
+        (1, KnownRecord(1, 5, 5)), (2, KnownRecord(1, 6, 6)), (LARGEST, KnownRecord(1, 7, 7))
+    )
+    other = known((1, KnownRecord(1, 5, 5)), (3, KnownRecord(1, 6, 6)))
+    found = [[*one.differing(other.sums, first)] for first in (0, 1)]
+    assert found == [[0, BUCKETS - 1], [BUCKETS - 1]]
+
+
+def test_what_a_database_keeps_in_its_own_way_is_no_change():
+    records = known((1, KnownRecord(1, 5, 6)), (2, KnownRecord(1, 5, 6)), (3, KnownRecord(1, 5, 6)))
+    assert records.changed("subscriber", range(1, 6), {1: 6, 2: 5, 4: 9}) == [2, 3, 4]
+
+
+def test_rows_add_up_to_what_a_column_holds_also_if_they_are_equal():
+    assert [added(5, 5), added(LARGEST - 1, 3)] == [10, 2]
+    assert sum_of(["a"], ["\udcfe"]) != sum_of(["a"], ["\udcff"]), "bytes that are no text"
+
+
 def test_what_is_the_same_is_not_wanted_again():
     assert not known((ALICE, KnownRecord(3, 7, 7))).lacks("subscriber", ALICE, 99, 7)
     later = [known((ALICE, KnownRecord(3, 7, 7))).lacks("subscriber", ALICE, v, 6) for v in (3, 4)]
@@ -112,6 +135,13 @@ def test_messages_say_what_was_said():
     assert mark_of(reversed(USUAL)) == mark != mark_of(USUAL[1:])
 
 
+def test_values_travel_as_databases_take_them():
+    row = [datetime.fromisoformat("2026-01-02T03:04:05"), Decimal("0.50"), b"a\xff"]
+    sent = Answer({"t": ["a", "b", "c"]}, [Record("t", [7], LARGEST, LARGEST, [row])], 0)
+    plain = ["2026-01-02 03:04:05", "0.50", "a\ufffd"]
+    assert decode(encode_answer(1, sent))[2].records == [("t", ["7"], LARGEST, LARGEST, [plain])]
+
+
 @pytest.mark.parametrize(
     "message",
     [
@@ -121,15 +151,15 @@ def test_messages_say_what_was_said():
         b"\x07" + encode_answer(1, Answer({}, [], 0))[1:],  # of a later version
         encode_ask(1, 0, KnownRecords(USUAL).sums)[:-8],
         b"\3" + bytes(8) + b"[]",
-        b"\3" + bytes(8) + b'{"columns": {}, "rows": [["t", [], 1, 1, [[]]]], "next": 0}',
-        b"\3" + bytes(8) + b'{"columns": {"t": ["a"]}, "rows": [["t", [], 1, 1, [[]]]], "next": 0}',
-        b"\3"
-        + bytes(8)
-        + b'{"columns": {"t": ["a"]}, "rows": [["t", [], -1, 1, [[1]]]], "next": 0}',
-        b"\3" + bytes(8) + b'{"columns": {"t": ["a"]}, "rows": [["t", [], 1, 1, []]], "next": 0}',
-        b"\3"
-        + bytes(8)
-        + b'{"columns": {"t": ["a"]}, "rows": [["t", [], 1, 0, [[1]]]], "next": 0}',
+        b"\3" + bytes(8) + b'{"columns": [], "rows": [], "next": 0}',
+        *(
+            encode_answer(1, Answer({"t": ["a"]}, [Record(table, [], *said)], 0))
+            for table, *said in (
+                ("other", 1, 1, [[1]]),
+                *(("t", 1, 1, [[]]), ("t", 1, 1, [[1, 2]]), ("t", 1, 1, []), ("t", 1, 0, [[1]])),
+                *(("t", -1, 1, [[1]]), ("t", 1.5, 1, [[1]]), ("t", 1, LARGEST + 1, [[1]])),
+            )
+        ),
     ],
 )
 def test_a_message_that_is_none_is_refused(message):

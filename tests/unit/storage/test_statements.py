@@ -11,15 +11,17 @@ from typing import Any
 
 import pytest
 from sqlalchemy import Connection, create_engine, select
-from sqlalchemy.dialects import mysql
+from sqlalchemy.dialects import mysql, sqlite
+from sqlalchemy.dialects.postgresql.base import PGDialect
 from sqlalchemy.schema import CreateTable
 
 from proxy.registrar.rows import OURS
 from proxy.storage import schema, statements
-from proxy.storage.statements import LOCATION
+from proxy.storage.statements import DIALOG, LOCATION
 
 DIALECT = "sqlite"
 NEW = 7
+WRITES = (statements.upsert, statements.delete_known)
 
 
 def marked(version: int | str) -> str:
@@ -32,6 +34,7 @@ ROWS = {
     "older": (marked(NEW - 1), True),
     "equal": (marked(NEW), True),
     "newer": (marked(NEW + 1), False),
+    "the newest": (marked("f" * 16), False),
     "of opensips": (None, True),
     "of somebody else": ("a" * len(marked(NEW + 1)), True),
     "of no version at all": (marked("z" * 16), True),
@@ -66,6 +69,23 @@ def test_databases_in_use_have_these_tables(request):
     assert made == recorded.read_text()
 
 
+def test_what_each_database_is_told(request):
+    """tests/storage shows that it is right, where those databases are; --rewrite takes it over."""
+    recorded, lines = Path(__file__).with_name("statements.sql"), []
+    for kind in (sqlite.dialect, PGDialect, mysql.dialect):
+        dialect = kind(paramstyle="named")  # whichever driver there is
+        made = [each(rows, dialect.name) for each in WRITES for rows in (LOCATION, DIALOG)]
+        made += [each(dialect.name) for each in (statements.refresh, statements.note_removal)]
+        made += [statements.keep_notes(dialect.name), statements.of_aor(lock=True)]
+        if dialect.name != "mysql":  # tables.sql has that
+            made += [CreateTable(table) for table in (schema.location, schema.acc)]
+        texts = (" ".join(str(each.compile(dialect=dialect)).split()) for each in made)
+        lines += [f"-- {dialect.name}", *(f"{text};" for text in texts)]
+    if request.config.getoption("--rewrite"):
+        recorded.write_text("\n".join(lines) + "\n")
+    assert lines == recorded.read_text().splitlines()
+
+
 @pytest.mark.parametrize(("there", "gives_way"), ROWS.values(), ids=ROWS)
 def test_no_row_takes_the_place_of_a_newer_one(database, there, gives_way):
     put(database, kv_store=there)
@@ -92,7 +112,16 @@ def test_a_refresh_finds_only_the_row_that_it_knows(database, known):
     changed = database.execute(statements.refresh(DIALECT), {"identity": 1, **given})
     assert changed.rowcount == (known == NEW)
     kept = marked(9 if known == NEW else NEW) + " and more"
-    assert column(database, "kv_store") == [kept]
+    found = [column(database, name)[0] for name in ("kv_store", "expires", "cseq", "last_modified")]
+    assert found == [kept, *((99, 5, "m") if known == NEW else (50, 13, "2026-01-01 00:00:00"))]
+
+
+def test_rows_are_found_by_page_user_and_number(database):
+    for identity in (4, 3, 2, 1):
+        put(database, identity, username=f"u{identity}")
+    assert [*database.scalars(statements.page(schema.location, 2), {"after": 1})] == [2, 3]
+    for some in (statements.of_users(["u4", "u2"]), statements.of_numbers([4, 2])):
+        assert sorted(database.scalars(some)) == [2, 4]
 
 
 def test_what_never_runs_out_stays(database):
@@ -109,7 +138,7 @@ def test_what_never_runs_out_stays(database):
     ("kv_store", "modified", "is_theirs"),
     [
         (None, "2026-01-01 00:00:00", True),
-        ("other", "2026-01-01 00:00:00", True),
+        (marked(1).replace("_", "x"), "2026-01-01 00:00:00", True),
         (marked(1), "2026-01-01 00:00:00", False),
         (None, schema.NEVER_MODIFIED, False),  # put in by hand
     ],
@@ -124,7 +153,7 @@ def test_the_latest_removal_is_noted(database):
         note = {"id": 1, "aor": b"alice", "record": b"%d" % version, "version": version}
         database.execute(statements.note_removal(DIALECT), {**note, "noted_at": noted_at})
         found = [*database.execute(statements.noted_removals(), {"since": 100})]
-        assert [each.record for each in found] == [b"%d" % max(version, 5)]
+        assert found == [(1, b"alice", b"%d" % max(version, 5), max(version, 5))]
     assert [*database.execute(statements.noted_removals(), {"since": 301})] == []
     for before, left in ((300, 1), (301, 0)):
         database.execute(statements.drop_notes(), {"before": before})

@@ -1,0 +1,62 @@
+"""What processes say to the one that has the databases, and what it says to them."""
+
+from __future__ import annotations
+
+import pytest
+
+from proxy.storage.kinds import (
+    Kind,
+    Part,
+    Status,
+    StorageQuery,
+    decode_part,
+    decode_question,
+    encode_part,
+    encode_question,
+    field_of,
+)
+from proxy.storage.products import product_of
+from proxy.storage.status import settled
+
+RELEASED = """
+FLUSH=1 SYNC=2 SET_DATABASE=3 SYNC_DIALOGS=4 RESTORE_DIALOGS=5 SUBSCRIBER=10 URIS=11 ALIASES=12
+DOMAINS=13 ADDRESSES=14 NODES=15 QUERY=16 HASHES=17 GATEWAYS=18 REGISTER=20 LOOKUP=21 ROWS=30
+CHANGE=31 DIALPLAN=32 ANSWERED=0 UNAVAILABLE=1 FAILED=2 TOO_LARGE=3 TOO_MANY=4 TOO_LATE=5
+"""
+
+
+@pytest.mark.parametrize(
+    ("said", "encode", "decode"),
+    [
+        (
+            StorageQuery(10, 65_535, 2**32 - 1, [None, b"", b"bob"]),
+            encode_question,
+            decode_question,
+        ),
+        (Part(2**32 - 1, 2, True, [[None, b""], [], [b"bob"]]), encode_part, decode_part),
+    ],
+)
+def test_a_message_is_whole_or_none(said, encode, decode):
+    assert decode(encode(said)) == said
+    for end in (3, -1, -4):
+        with pytest.raises(ValueError, match="cut short"):
+            decode(encode(said)[:end])
+
+
+def test_the_numbers_are_those_that_a_running_version_has():
+    said = " ".join(f"{each.name}={each.value}" for kind in (Kind, Status) for each in kind)
+    assert set(said.split()) >= set(RELEASED.split())
+
+
+def test_any_column_is_a_field():
+    fields = [field_of(each) for each in (None, b"\xff", "Zo\xeb", "\udcff", 0)]
+    assert fields == [None, b"\xff", b"Zo\xc3\xab", b"?", b"0"]
+
+
+def test_a_scheme_has_no_case():
+    assert product_of("Rediss://h") == product_of("redis://h") != product_of("sqlite:///redis:")
+
+
+def test_no_removal_is_written_before_storage_says_so():
+    pages = (b"", b"{}", b'{"removals_written": {"2": 9}}', b'{"removals_written": {"1": 7}}')
+    assert [settled(page, 1) for page in pages] == [0, 0, 0, 7]
