@@ -164,7 +164,7 @@ class Repetition:
         return False
 
     def end(self, way: Any) -> list[bytes]:
-        """Nothing more comes by this way: what waits there, oldest last."""
+        """Nothing more comes by this way: what waits there, in no order."""
         found: list[bytes] = []
         if self.count == 0:
             return found

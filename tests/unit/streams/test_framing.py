@@ -71,7 +71,7 @@ def test_any_split(cuts):
     assert framed(*pieces) == [stun, MESSAGE, PING, MESSAGE, MESSAGE, stun, MESSAGE]
 
 
-@pytest.mark.parametrize("whole", [b"\0\1\0\0" + bytes(16), MESSAGE], ids=["STUN", "SIP"])
+@pytest.mark.parametrize("whole", [b"\1\1\0\0" + bytes(16), MESSAGE], ids=["STUN", "SIP"])
 def test_each_is_taken_as_soon_as_it_is_whole(whole):
     for at in range(1, len(whole)):
         assert framed(whole[:at], whole[at:]) == [whole]
@@ -105,6 +105,7 @@ def test_a_message_in_the_body_of_another_is_none():
         (b"Content-Length:\r\n12: x\r\n", 400),
         (b"Content-Length: 5 5\r\n", 400),
         (b"Content-Length: 5\r\nl: 6\r\n", 400),
+        (b"Content-Length: 5\r\nl: 4\r\n", 400),
         (b"Content-Length: 5\r\nContent-Length:\r\n 50\r\n", 400),
         (b"Content-Length: 4294967296\r\n", 513),
         (b"Content-Length: 65536\r\n", 513),
@@ -114,7 +115,7 @@ def test_nothing_is_read_after_a_length_that_cannot_be_trusted(lines, status):
     framer = Framer()
     assert framer.feed(MESSAGE + HEAD + lines + b"\r\nhello" + MESSAGE) == [MESSAGE]
     assert framer.fault is not None
-    assert framer.fault.status == status
+    assert (framer.fault.status, "missing" in framer.fault.reason) == (status, not lines)
     assert (framer.feed(MESSAGE), framer.whole(MESSAGE, 0)) == ([], None)
 
 
@@ -122,12 +123,14 @@ def test_nothing_is_read_after_a_length_that_cannot_be_trusted(lines, status):
     "line",
     [
         b"l:5",
+        b"Content-Length:5",
         b"CONTENT-LENGTH  :  5  ",
         b"Content-Length:\r\n 5",
         b"Content-Length:\r\n\t5",
         b"l: " + b"0" * 30 + b"5",
         b"l: 5\r\nl: 5",
         b"X: 1\n\r\nl: 5",
+        b"X: 1\r\n\rY: 2\r\nl: 5",
     ],
 )
 def test_a_length_as_devices_write_it(line):
@@ -135,11 +138,29 @@ def test_a_length_as_devices_write_it(line):
     assert framed(data + data) == [data, data]
 
 
+def test_the_largest_message_is_that_of_a_datagram_wherever_it_begins():
+    largest, larger = (
+        HEAD + b"l: %d\r\n\r\n%b" % (size, bytes(size))
+        for size in (DATAGRAM_BYTES - len(HEAD) - 12, DATAGRAM_BYTES - len(HEAD) - 11)
+    )
+    assert Framer().whole(largest, 0) is largest
+    assert framed(largest + MESSAGE[:30], MESSAGE[30:]) == [largest, MESSAGE]
+    framer = Framer()
+    assert (framer.whole(larger, 0), framer.feed(larger), framer.fault.status) == (None, [], 513)
+
+
+def test_headers_may_end_in_any_piece():
+    empty = HEAD + b"l: 0\r\n\r\n"
+    for at in range(-4, 0):
+        assert framed(empty[:at], empty[at:]) == [empty]
+        assert framed(empty[:9], empty[9:at], empty[at:]) == [empty]
+
+
 def test_what_is_no_message_ends_the_stream():
     for start in (b"\x16\x03\x01\x02\x00\x01", b"\x02\x01\x00\x00", b"\n\n", b"\r"):
         framer = Framer()
         assert framer.feed(start + MESSAGE) == []
-        assert framer.fault is not None
+        assert framer.fault.status == 400
 
 
 def test_time_and_memory_are_linear():
@@ -191,7 +212,8 @@ def test_a_message_goes_to_whom_its_datagram_would(data):
     [
         b"Via: SIP/2.0/TCP h;branch=z9hG4bKa|Call-ID: c1@x|Call-ID: c2@x|Content-Length: 0",
         b"VIA : SIP/2.0/TCP h ; Branch = z9hG4bKa|Call: x|Call-ID : c1@x|i: c2|content-length : 0",
-        b"v: SIP/2.0/TCP h;branch;branch=z9hG4bKa|Identity: x|i: c1@x|l: 0",
+        b"v: SIP/2.0/TCP h;branch;branch=z9hG4bKa|Identity: x|i: c1@x|call-id: c2|l: 0",
+        b"v: SIP/2.0/TCP h;branch=z9hG4bKa|CALL-ID: c1@x|CALL-ID: c2@x|l: 0",
         b"Contact: <x>|Vi: x;branch=c|v\t: SIP/2.0/TCP h;branch=z9hG4bKa, x;branch=b|I :c1@x|L :0",
         b"Via: SIP/2.0/TCP h|\t;branch=z9hG4bKa|Via: SIP/2.0/TCP g;branch=b|i: c1@x|i: c2@x|l: 0",
     ],
@@ -216,6 +238,20 @@ def test_a_datagram_goes_on_with_a_length_though_it_ends_as_if_it_had_one(rest):
     assert parse(sent).body == (HEAD + rest).partition(b"\r\n\r\n")[2]
 
 
+def test_nothing_of_one_message_is_taken_for_another():
+    framer, bare = Framer(), b"OPTIONS sip:x SIP/2.0\r\nl: 0\r\n\r\n"
+    first = framer.whole(MESSAGE, 0)
+    pair_of(bare, True)
+    assert head_of(first).call == call_id_hash(MESSAGE)
+    head = head_of(second := framer.whole(MESSAGE + bare, len(MESSAGE)))
+    assert (second, head.call, head.branch, head.branch_end) == (bare, 0, 0, 0)
+
+
+def test_another_header_in_the_usual_place_is_no_length():
+    sent = with_length(HEAD + b"Content-Type: a/b\r\n\r\n")
+    assert sent.endswith(b"a/b\r\nContent-Length: 0\r\n\r\n")
+
+
 def test_a_request_and_its_answers_are_paired():
     request = MESSAGE
     answer = (
@@ -230,6 +266,8 @@ def test_a_cancel_is_no_invite_and_an_ack_waits_for_nothing():
     cancel = MESSAGE.replace(b"OPTIONS", b"CANCEL")
     ack = MESSAGE.replace(b"OPTIONS", b"ACK")
     assert len({pair(invite), pair(cancel), pair(ack)}) == 3
+    for other in (b"APPEND", b"CHECK"):
+        assert pair(MESSAGE.replace(b"OPTIONS", other)) == pair(invite)
     answer = b"SIP/2.0 200 OK" + cancel[cancel.index(b"\r\n") :]
     for name in (b"CSeq: ", b"cseq :", b"CSEQ:\r\n "):
         assert pair(cancel) == pair(answer.replace(b"CSeq: ", name))

@@ -18,19 +18,21 @@ LONG = b"2001:0db8:0000:0000:0000:0000:0000:0007"
         (b"PROXY TCP6" + 2 * (b" " + LONG) + b" 40001 50610\r\n", b"[2001:db8::7]:40001"),
         (b"PROXY UNKNOWN\r\n", None),
         (b"PROXY UNKNOWN ffff::1 ffff::2 1 2\r\n", None),
+        (b"PROXY UNKNOWN " + b"x" * 91 + b"\r\n", None),  # the longest
         (V4, b"192.0.2.7:40001"),
         (V4.replace(b"\0\x0c", b"\0\x0f") + b"\x04\0\0", b"192.0.2.7:40001"),
         (V6, b"[2001:db8::7]:40001"),
         (V6[:-3].replace(b"\0\x27", b"\0\x24"), b"[2001:db8::7]:40001"),
         (SIGNATURE + b"\x20\0\0\0", None),
         (V4.replace(b"\x21", b"\x20"), None),  # its own check, whatever it says besides
-        (SIGNATURE + b"\x21\x31\0\xd8" + bytes(216), None),  # a unix socket's
+        (SIGNATURE + b"\x21\x31\x0f\xf0" + bytes(4_080), None),  # a unix socket's, with extras
+        (V4.replace(b"\x21\x11", b"\x21\x12"), None),  # of datagrams
         (SIGNATURE + b"\x21\x11\0\x0b" + bytes(11), None),  # too short for what it says
         (SIGNATURE + b"\x21\x21\0\x23" + bytes(35), None),
     ],
 )
 def test_header(header, named):
-    for end in range(len(header)):
+    for end in range(min(len(header), 256)):
         assert read_header(header[:end]) is None
     found = read_header(header + b"OPTIONS sip:")
     assert found is not None
@@ -52,6 +54,8 @@ def test_header(header, named):
         b"PROXY UDP4 192.0.2.7 10.0.0.1 40001 5060\r\n",
         b"PROXY TCP4 192.0.2.7 10.0.0.1 +4 5060\r\n",
         b"PROXY " + b"x" * 101,
+        b"PROXY UNKNOWN " + b"x" * 92 + b"\r\n",
+        SIGNATURE + b"\x11\x11\0\x0c" + bytes(12),
         SIGNATURE + b"\x31\x11\0\x0c" + bytes(12),
         SIGNATURE + b"\x22\x11\0\x0c" + bytes(12),
         SIGNATURE + b"\x21\x11\xff\xff",

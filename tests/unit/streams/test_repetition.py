@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from proxy.streams.head import head_of
+from proxy.streams.head import head_of, pair_of
 from proxy.streams.repetition import LAST_S, Repetition
 from proxy.transaction.timers import Timers
 
@@ -99,6 +99,13 @@ def test_a_request_that_is_sent_again_is_held_once():
     assert (held.count, held.has("phone")) == (1, False)
 
 
+def test_an_answer_is_known_by_its_branch_alone_while_nothing_is_cancelled():
+    _, _, held = repeating()
+    hold(held, "phone", BYE, 0.0)
+    held.answered("phone", pair_of(answer(BYE), False), answer(BYE))
+    assert held.count == 0
+
+
 def test_ten_thousand_requests_find_their_answers():
     timers, said, held = repeating(1 << 30)
     requests = [request("INVITE", number) for number in range(10_000)]
@@ -120,6 +127,7 @@ def test_what_was_never_to_be_repeated_is_forgotten():
     held = Repetition(timers, 1_000, lambda *what: bool(said.append(what)), LAST_S)
     hold(held, "phone", BYE, 0.0)
     hold(held, "other", INVITE, 1.0)
-    assert held.end("other") == [INVITE]
+    timers.fire_due(LAST_S - 0.1)
+    assert (held.end("other"), held.count) == ([INVITE], 1)
     timers.fire_due(40.0)
     assert (held.count, said) == (0, [])

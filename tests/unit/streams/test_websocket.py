@@ -108,7 +108,9 @@ def test_a_message_in_pieces_has_the_same_bound():
         assert reader.feed(first + b"\x80\x80\0\0\0\0") == [(BINARY, bytes(DATAGRAM_BYTES))]
     reader.feed(first)
     assert reader.unfinished == DATAGRAM_BYTES
-    reader.feed(b"\x80\x81\0\0\0\0x")
+    reader.feed(b"\x80\x81\0")
+    assert reader.unfinished == DATAGRAM_BYTES + 3
+    reader.feed(b"\0\0\0x")
     assert reader.fault == TOO_BIG
 
 
