@@ -69,3 +69,11 @@ def test_what_is_no_such_number_stays(method: str, line: str, value: bytes | Non
         f"From: <sip:a@b>;tag=1\r\nCall-ID: 1\r\nCSeq: 20 {method}\r\n{line}\r\n\r\n".encode()
     )
     assert [*shifted(request, lambda number: number - 10).values()] == ([value] if value else [])
+
+
+def test_each_line_is_shifted_as_far_as_numbers_go() -> None:
+    request = parse(
+        b"PRACK sip:a@b SIP/2.0\r\nv: SIP/2.0/UDP a\r\nt: <sip:a@b>\r\nf: <sip:a@b>\r\ni: 1\r\n"
+        b"CSeq: 1 PRACK\r\nRAck: 1 2147483638 INVITE\r\nRAck: 2 2147483637 INVITE\r\n\r\n"
+    )
+    assert shifted(request, lambda number: number + 10) == {6: b"2 2147483647 INVITE"}

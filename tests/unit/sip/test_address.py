@@ -4,7 +4,7 @@ import struct
 import pytest
 
 from proxy.constants import TCP, TLS, WS
-from proxy.sip.address import Address, address_by, address_reached
+from proxy.sip.address import Address, address_by, address_once, address_reached
 from proxy.sip.socket_names import socket_name, socket_reach
 
 
@@ -51,12 +51,12 @@ def test_many_that_are_found_in_the_same_place():
 
 
 def test_a_flood_from_ever_new_sources_is_not_remembered():
-    first = Address.parse(b"192.0.2.1", 5060).sockaddr
-    known = Address.from_sockaddr(first)
-    assert Address.from_sockaddr(first) is known
-    for number in range(65_536):
-        Address.from_sockaddr(first[:4] + (11 << 24 | number).to_bytes(4, "big") + bytes(8))
-    assert Address.from_sockaddr(first) is not known
+    known = Address.parse(b"192.0.2.1", 5060)
+    assert Address.parse(b"192.0.2.1", 5060) is known
+    for port in range(65_536):
+        Address.parse(b"11.12.13.14", port)
+    assert Address.from_sockaddr(known.sockaddr) is not known
+    assert Address.parse(b"192.0.2.1", 5060) is not known
 
 
 def test_from_the_kernel():
@@ -64,18 +64,25 @@ def test_from_the_kernel():
     assert Address.from_sockaddr(noisy) == Address.parse(b"127.0.0.1", 7)
     flow = struct.pack("=H", 10) + b"\x00\x07\x00\x00\x00\x09" + bytes(15) + b"\x01" + bytes(4)
     assert Address.from_sockaddr(flow) == Address.parse(b"::1", 7)
+    in_a_zone = flow[:24] + struct.pack("=I", 3)
+    assert Address.from_sockaddr(in_a_zone).sockaddr[24:] == in_a_zone[24:]
+    assert address_once(in_a_zone) == Address.parse(b"::1", 7)
+    for transport in (0, 99):
+        with pytest.raises(ValueError, match="no transport"):
+            Address.from_sockaddr(noisy + struct.pack("<BQ", transport, 1))
 
 
 def test_mapped_addresses_stay():
     found = Address.parse(b"::ffff:192.0.2.1", 1)
     assert found.is_v6
     assert found != Address.parse(b"192.0.2.1", 1)
+    assert Address.parse(b"0000:0000:0000:0000:0000:ffff:192.168.100.200", 1).is_v6
 
 
 @pytest.mark.parametrize(
     "text",
     [b"", b"h", b"1.2.3", b"1.2.3.4.5", b"1.2.3.256", b"01.2.3.4", b"fe80::1%eth0", b"::1::",
-     b"[1.2.3.4", b"1.2.3.4 ", b"\xff", b"1" * 100],
+     b"[1.2.3.45", b"11.2.3.4]", b"1.2.3.4 ", b"\xff", b"1" * 100],
 )  # fmt: skip
 def test_not_an_address(text):
     with pytest.raises(ValueError, match="not an IP address"):
@@ -104,6 +111,7 @@ def test_unicast():
         assert Address.parse(text, 1).is_unicast
     for text in (
         b"0.0.0.0",
+        b"0.1.2.3",
         b"224.0.1.75",
         b"239.255.255.255",
         b"255.255.255.255",

@@ -32,7 +32,7 @@ HEAD = [
     ],
 )
 def test_lines_keep_their_places(lines, kind, made):
-    message = parse("\r\n".join([*HEAD, *lines, "", "old"]).encode())
+    message = parse("\r\n".join(["", *HEAD, *lines, "", "old"]).encode())
     changed = with_body(message, b"other", kind.encode())
     assert changed.data.decode().split("\r\n") == [*HEAD, *made, "", "other"]
     assert changed.body == b"other"

@@ -14,6 +14,7 @@ SDP = (
     b"m=video 4002 RTP/AVP 97\r\nc=IN IP4 10.0.0.2/127\r\na=rtpmap:97 H264/90000\r\na=inactive\r\n"
 )
 MIXED = (
+    b"--x1\r\nContent-Type: message/sipfrag\r\n\r\nContent-Type: application/sdp\r\n\r\n"
     b"--x1\r\nContent-Type: application/pidf+xml\r\n\r\n<here/>\r\n"
     b"--x1\r\nContent-ID: <a>\r\ncontent-type:application/sdp\r\n\r\n%b\r\n--x1--\r\n"
 )
@@ -47,7 +48,7 @@ def message(kind: bytes, body: bytes, length: bytes = b"Content-Length"):
 def test_a_description_is_replaced_where_it_stands(kind, frame, length):
     found = message(kind, frame % SDP, length)
     assert description_of(found) == SDP
-    other = with_description(found, b"v=0\r\n")
+    other = with_description(parse(found.data + b"beyond its length"), b"v=0\r\n")
     assert description_of(other) == b"v=0\r\n"
     assert other.data[other.body_start : other.body_end] == frame % b"v=0\r\n"
     assert other.content_length == len(frame % b"v=0\r\n")
@@ -83,11 +84,11 @@ def test_what_a_description_says():
 def test_each_stream_has_codecs_of_its_own():
     """A number says nothing in the next one, and some say how many ports they take."""
     text = b"m=audio 4/2 RTP/AVP 96 0 3 4 8 9 18\r\na=rtpmap:96 opus/48000/2\r\n"
-    text += b"m=video 100000 RTP/AVP 96 97\r\n"
+    text += b"m=video 100000 RTP/AVP 96 97 9\r\na=rtpmap:9 vp8/90000\r\n"
     audio, video = read_description(message(b"application/sdp", text)).streams
     assert audio.codecs == ["OPUS", "PCMU", "GSM", "G723", "PCMA", "G722", "G729"]
     assert audio.port == 4
-    assert (video.port, video.codecs) == (0, ["96", "97"])
+    assert (video.port, video.codecs) == (0, ["96", "97", "VP8"])
 
 
 @pytest.mark.parametrize(

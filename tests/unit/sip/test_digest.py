@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import tracemalloc
 
 import pytest
 
@@ -62,7 +63,7 @@ def test_the_examples_of_the_rfcs():
 
 
 @pytest.mark.parametrize("algorithm", sorted(NAMES))
-@pytest.mark.parametrize("qop", [b"auth", b"auth-int"])
+@pytest.mark.parametrize("qop", [b"auth", b"Auth", b"auth-int"])
 def test_against_the_definition(algorithm, qop):
     """RFC 7616 §3.4.1 to §3.4.3, written down once more."""
     name = ("md5", "sha256", "sha512_256")[HASH_OF[algorithm]]
@@ -80,9 +81,10 @@ def test_against_the_definition(algorithm, qop):
         a1 = h(a1 + b":n:c")
     a2 = h(b"REGISTER:sip:x" + (b":" + h(b"body") if qop == b"auth-int" else b""))
     wanted = h(b":".join((a1, b"n", b"0000000A", b"c", qop, a2)))
-    found = Verifier().expected(given, b"REGISTER", b"body", ha1(given, b"p"))
-    assert found == wanted
-    assert len(found) == size
+    verifier = Verifier()
+    found = verifier.expected(given, b"REGISTER", b"body", ha1(given, b"p"))
+    assert (found, len(found)) == (wanted, size)
+    assert verifier.hashes == 1 + NAMES[algorithm].endswith(b"-sess")
 
 
 def test_empty_and_upper_case_responses():
@@ -99,15 +101,18 @@ def test_nobody_has_no_password():
     assert [len(each) for each in NOBODY] == [len(each) for each in ha1s_of(b"u", b"r", b"p")]
 
 
-def test_what_is_remembered_is_bounded():
+@pytest.mark.parametrize(("count", "size"), [(1_100, 400), (200, 2_000)])
+def test_what_is_remembered_is_bounded(count, size):
+    value = b'Digest username=u,realm=r,nonce=n,response="",uri=sip:%0*d'
+    given = [read(value % (size, number)) for number in range(count)]
     verifier = Verifier()
-    for number in range(3_000):
-        value = b'Digest username="u",realm="r",nonce="n",uri="sip:%d",response=%b' % (
-            number,
-            b"0" * 32,
-        )
-        verifier.matches(read(value), b"REGISTER", b"", NOBODY[0])
-    assert verifier.hashes == 3_000
+    tracemalloc.start()
+    for each in given:
+        verifier.matches(each, b"REGISTER", b"", NOBODY[0])
+    kept, _ = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert verifier.hashes == count
+    assert kept < count * size / 2
 
 
 def test_challenges():
@@ -209,7 +214,7 @@ REFUSED = {
     "username*": GOOD + b", username*=UTF-8''alice",
     "a quoted pair in the name": GOOD.replace(b'"bob"', b'"b\\ob"'),
     "a quoted pair in the realm": GOOD.replace(b'"biloxi', b'"\\biloxi'),
-    "a control byte": GOOD.replace(b'"bob"', b'"b\x01ob"'),
+    "a control byte": GOOD.replace(b'"bob"', b'"\x1fbob"'),
     "NUL": GOOD.replace(b'"bob"', b'"bob\x00"'),
     "DEL": GOOD.replace(b'"bob"', b'"bob\x7f"'),
     "not UTF-8": GOOD.replace(b'"bob"', b'"b\xbf\x27b"'),
@@ -233,7 +238,7 @@ REFUSED = {
     "long nonce": GOOD.replace(b"dcd9", b"d" * bounds.NONCE_BYTES),
     "long cnonce": GOOD.replace(b"0a4f", b"0" * bounds.NONCE_BYTES),
     "long uri": GOOD.replace(b"sip:bob", b"sip:" + b"b" * bounds.URI_BYTES),
-    "long response": GOOD.replace(b"6629", b"6" * 65),
+    "long response": GOOD.replace(b"6629", b"6" * 37) + b", algorithm=other",
     "many parameters": GOOD + b", x=1" * bounds.PARAMS,
 }
 
@@ -257,6 +262,8 @@ def test_every_beginning_of_good_credentials():
 def test_bounds_are_met_exactly():
     name = b"b" * bounds.AOR_BYTES
     assert read(GOOD.replace(b"bob", name, 1)).username == name
+    uri = b"sip:".ljust(bounds.URI_BYTES, b"h")
+    assert read(GOOD.replace(b"sip:bob@biloxi.com", uri)).uri == uri
     assert read(GOOD + b", x=1" * (bounds.PARAMS - 9)).nc == 1
     assert read(GOOD.replace(b'"bob"', '"Jäsøn"'.encode())).username == "Jäsøn".encode()
     assert read(GOOD.replace(b"00000001", b"ffffFFFF")).nc == 0xFFFFFFFF

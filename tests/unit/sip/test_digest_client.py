@@ -111,6 +111,14 @@ def test_without_qop_it_is_the_old_form():
     assert answer('Digest realm="r", nonce="n", algorithm=MD5-sess')[b"cnonce"] == CNONCE
 
 
+def test_quotes_and_backslashes_go_back_as_they_came():
+    login = Login(b'dom\\"a"', b"secret")
+    assert login.learn(asking(r'Digest realm="r\\", nonce="n\"", opaque="\\\"o"'))
+    (found,) = said(login)
+    texts = [found[name] for name in (b"username", b"realm", b"nonce", b"opaque")]
+    assert texts == [b'dom\\"a"', b"r\\", b'n"', b'\\"o']
+
+
 def test_words_are_the_same_in_capitals_and_a_tab_is_white_space():
     assert answer('DIGEST\trealm="r", Nonce="n", QOP="auth-int, AUTH"')[b"qop"] == b"auth"
 

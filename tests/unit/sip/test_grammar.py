@@ -116,18 +116,30 @@ REFUSED: dict[Callable[[bytes], object], list[bytes]] = {
         *(b"sip:h\x00", b"sip:h;transport=udp;transport=tcp", b"sip:h;maddr=a;maddr="),
         b"sip:" + b"a" * 3000,
     ],
+    cseq: [b"00000000001 ACK", b"1 " + b"A" * 65],
+    request_line: [b"A sip:h SIP/2.0\rXY: 1"],
+    status_line: [b" 200 OK\rXY: 1"],
     parse_via: [
         *(b"", b"SIP/2.0/UDP", b"SIP/2.0/UDP ", b"SIP/2.0 h", b"SIP/2.0/ h"),
         *(b"SIP/2.1/UDP h", b"HTTP/2.0/UDP h", b"SIP/2.0/UDP h:65536", b"SIP/2.0/UDP h;=a"),
         *(b"SIP/2.0/UDP h;rport=x", b"SIP/2.0/UDP h;rport=65536", b"SIP/2.0/UDP h;received"),
         *(b"SIP/2.0/UDP h;maddr=", b"SIP/2.0/UDP h;ttl=256", b"SIP/2.0/UDP [::1"),
         b"SIP/2.0/UDP 2001:db8::1",
+        *(b"SIP:2.0/UDP h", b"SIP/2-0/UDP h", b"SIP/2.0:UDP h", b"SIP/2.0/UDP[::1]"),
+        *(b"SIP/2.0/@DP host", b"SIP/2.0/U@P host", b"SIP/2.0/UD@ host", b"SIP/2.0/UDP :5060"),
+        *(
+            b"SIP/2.0/UDP h:00000005060",
+            b"SIP/2.0/UDP h, SIP/2.0/UDP i",
+            b"SIP/2.0/UDP h;received=",
+        ),
     ],
     parse_name_addr: [
         *(b"", b" ", b"<>", b"<sip:>", b"<sip:a@b", b"<sip:a@b>;=x", b"<sip:a@b>;tag="),
         *(b'<sip:a@b>;tag="x"', b"<sip:a@b>;expires=1;expires=1", b"<sip:a@b>, <sip:c@d>"),
         *(b'"open <sip:a@b>', b'"no uri"', b'"a" sip:a@b', b"sip:a@b?x=y", b"< sip:a@b>"),
         *(b"nocolon", b'<sip:a@b>;x="', b'<sip:a@b>;x="\\"'),
+        *(b"a@b, c <sip:d>", b'a, "b" <sip:d>', b"a, b <sip:c>, <sip:d>", b"<sip:a@b "),
+        *(b"<sip:a@b>;tag=1;q=1;q=1", b'"a\\" <sip:a@b>', b"<sip:>;tag=1"),
     ],
 }
 

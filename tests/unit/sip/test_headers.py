@@ -2,11 +2,13 @@ import pytest
 
 from proxy.errors import BadMessage
 from proxy.sip.headers import (
+    contact_uri,
     parse_contacts,
     parse_expires,
     parse_name_addr,
     parse_routes,
     parse_via,
+    renamed,
 )
 from proxy.sip.message import parse
 from tests.unit.sip.samples import REGISTER
@@ -38,10 +40,29 @@ def test_least_via():
     assert parse_via(b"SIP/2.0/ UDP h").transport == b"UDP"
 
 
-@pytest.mark.parametrize("odd", [b"h:0;branch=a", b"h:;branch=a"])
+@pytest.mark.parametrize("written", [b"[2001:DB8:::1.2.3.4]", b"[2001:db8::1.2.3.4]"])
+def test_addresses_and_the_highest_numbers_of_a_via(written):
+    value = b"SIP/2.0/UDP %b:65535;received=%b;maddr=%b;rport=65535;ttl=255" % ((written,) * 3)
+    via = parse_via(value)
+    assert via.host == via.received == via.maddr == b"2001:db8::1.2.3.4"
+    assert (via.port, via.rport, via.ttl) == (65535, 65535, 255)
+
+
+@pytest.mark.parametrize("sent_by", [b"h", b"[::1]", b"h : 5", b"h:5"])
+@pytest.mark.parametrize("params", [b"", b" ;x", b";rport ;y = 1"])
+def test_a_via_ends_with_its_last_word(sent_by, params):
+    value = b"SIP/2.0/UDP " + sent_by + params
+    via = parse_via(b" " + value + b" ; ")
+    assert (via.raw, via.params) == (value, params.partition(b";")[2])
+    assert parse_via(value + b" ").raw == value
+
+
+@pytest.mark.parametrize(
+    "odd", [b"h:0;branch=a", b"h:;branch=a", b"h;receiver=1;branch=a", b"h;received_1;branch=a"]
+)
 def test_a_via_with_more_or_less_than_belongs_there(odd):
     via = parse_via(b"SIP/2.0/UDP " + odd)
-    assert (via.host, via.port, via.branch) == (b"h", 0, b"a")
+    assert (via.host, via.port, via.branch, via.received) == (b"h", 0, b"a", b"")
 
 
 @pytest.mark.parametrize(
@@ -67,6 +88,34 @@ def test_name_addr(value, display, uri, params, tag):
 def test_two_addresses_are_not_one(value):
     with pytest.raises(BadMessage):
         parse_name_addr(value)
+
+
+@pytest.mark.parametrize(
+    ("value", "display", "uri", "made"),
+    [
+        (b"Al  <sip:a@b>;tag=1", None, b"sip:c@d", b"Al <sip:c@d>;tag=1"),
+        (b'"A, l"<sip:a@b>', None, None, b'"A, l" <sip:a@b>'),
+        (b"Al <sip:a@b>", b"", None, b"<sip:a@b>"),
+        (b"sip:a@b;tag=1;x", b'\\"', None, rb'"\\\"" <sip:a@b>;tag=1;x'),
+    ],
+)
+def test_another_name_or_uri_leaves_the_rest(value, display, uri, made):
+    assert renamed(parse_name_addr(value), display, uri) == made
+
+
+def test_the_uri_of_a_contact_is_that_of_the_first():
+    values = (b'"A" <sip:a@b;x>;q=1 , <sip:c@d>', b"sip:a@b;x", b"*", b"<sip:a@b", b"")
+    assert [contact_uri(value) for value in values] == [b"sip:a@b;x", b"sip:a@b", b"", b"", b""]
+
+
+def test_a_contact_has_nothing_of_the_one_before():
+    first = b'"A" <sip:a@b>;tag=1;q=1;expires=1;+sip.instance=1;reg-id=2147483647'
+    for second in (b"<sip:c@d>", b"sip:c@d", b"<sip:c@d>;+sip.instanze=1;reg-id=2147483648"):
+        found = parse_contacts([first + b", " + second])
+        assert [(c.raw, c.display, c.tag, c.q, c.expires, c.instance, c.reg_id) for c in found] == [
+            (first, b"A", b"1", 1000, 1, b"1", 2147483647),
+            (second, b"", b"", -1, -1, b"", -1),
+        ]
 
 
 def test_contacts():
@@ -132,8 +181,8 @@ def test_q_values(text, q):
 def test_numbers_in_quotes_and_numbers_that_are_none():
     (contact,) = parse_contacts([b'<sip:a@b>;expires="0";reg-id="2"'])
     assert (contact.expires, contact.reg_id) == (0, 2)
-    (contact,) = parse_contacts([b'<sip:a@b>;expires="";reg-id=0;q'])
-    assert (contact.expires, contact.reg_id, contact.q) == (3600, 0, -1)
+    (contact,) = parse_contacts([b'<sip:a@b>;expires="";reg-id=0;q;+sip.instance'])
+    assert (contact.expires, contact.reg_id, contact.q, contact.instance) == (3600, 0, -1, b"")
 
 
 def test_routes():
@@ -152,7 +201,7 @@ def test_bad_routes(lines):
 @pytest.mark.parametrize(
     ("text", "seconds"),
     [(b"0", 0), (b"3600", 3600), (b"4294967295", 4294967295), (b"4294967296", 3600), (b"", 3600),
-     (b"-1", 3600), (b"1 2", 3600), (b"99999999999999999999", 3600)],
+     (b"-1", 3600), (b"1 2", 3600), (b"1:", 3600), (b"00000000001", 3600), (b"9" * 20, 3600)],
 )  # fmt: skip
 def test_expires(text, seconds):
     assert parse_expires(text) == seconds

@@ -36,12 +36,12 @@ ALICE, BOB = b"sip:alice@example.com", b"sip:bob@example.com"
             (b"pc", 0, False),
         ),
         (
-            RESPONSE,
+            b"\r\n\r\n" + RESPONSE.replace(b"SIP", b"sip", 1).replace(b"ours", b"ours;rport=1"),
             [
                 *(False, "INVITE", 180, b"Ringing", b"", CALL, 1, "INVITE"),
-                *(b"8a7b6c5d", b"bob1", ALICE, BOB, b"z9hG4bKours", -1, 0, 0, 2, 8),
+                *(b"8a7b6c5d", b"bob1", ALICE, BOB, b"z9hG4bKours", -1, 0, 4, 2, 8),
             ],
-            (b"192.0.2.1", 0, False),
+            (b"192.0.2.1", 0, True),
         ),
     ],
 )
@@ -89,7 +89,7 @@ def test_header_numbers_out_of_range(number):
     assert not m.has(number)
 
 
-@pytest.mark.parametrize("index", [-1, 500])
+@pytest.mark.parametrize("index", [-1, 12, 500])
 def test_indexes_out_of_range(index):
     m = parse(REGISTER)
     with pytest.raises(IndexError):
@@ -127,7 +127,7 @@ def test_methods():
     known = (
         "INVITE ACK BYE CANCEL REGISTER OPTIONS PRACK UPDATE INFO REFER SUBSCRIBE NOTIFY MESSAGE"
     )
-    for method in [*known.split(), "PUBLISH", "INVITED", "invite", "X", "OPTION%"]:
+    for method in [*known.split(), "PUBLISH", "INVITED", "INVIT", "invite", "X", "OPTION%"]:
         data = REGISTER.replace(b"REGISTER", method.encode())
         m = parse(data)
         assert m.method == m.cseq_method == method
@@ -170,8 +170,46 @@ def test_leading_blank_lines_are_skipped():
     m = parse(b"\r\n\r\n" + REGISTER)
     assert m.start == 4
     assert m.call_id == parse(REGISTER).call_id
-    with pytest.raises(BadMessage):
-        parse(b"\rX" + REGISTER)
+    for odd in (b"\rX" + REGISTER, REGISTER[:-1] + b"X"):
+        with pytest.raises(BadMessage):
+            parse(odd)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (b"Ringing\r\n", b"Ringing\n"),
+        (b"Ringing\r\n", b"Ringing \t\n"),
+        (b"\r\n", b"\n"),
+        (b"Contact:", b"Contact \t:"),
+        (b"Contact:", b"CSeq\t:  1 INVITE \r\nContact:"),
+    ],
+)
+def test_what_is_odd_and_clear_goes_on_as_it_should_be(old, new):
+    for before in (b"", b"\r\n\r\n"):
+        assert parse(before + RESPONSE.replace(old, new)).data == RESPONSE
+
+
+def test_a_tab_or_a_fold_is_white_space_around_a_value():
+    m = parse(ask(lines=b"Z:\t a\tb \t\r\nZ:\r\n\tc\r\nZ: \t\r\n"))
+    assert m.named(b"z") == [b"a\tb", b"c", b""]
+    assert (
+        parse(ask().replace(b"branch=", b"branch= ")).sent_by_and_branch() == b"h;branch=z9hG4bK1"
+    )
+    assert parse(RESPONSE.replace(b"Ringing", b"It\trings")).reason == b"It\trings"
+
+
+def test_a_control_byte_is_escaped_only_within_quotes():
+    assert parse(ask(lines=b'X: "a" "\\\x07"\r\n')).named(b"x") == [b'"a" "\\\x07"']
+    with pytest.raises(BadMessage, match="control"):
+        parse(ask(lines=b'X: "a" \\\x07\r\n'))
+
+
+def test_only_a_sip_uri_has_headers_to_lose():
+    for scheme in (b"sip", b"SIPS"):
+        assert parse(ask(scheme + b":h?a=b")).request_uri == scheme + b":h"
+    for scheme in (b"xip", b"sxp", b"six"):
+        assert parse(ask(scheme + b":h?a=b")).request_uri == scheme + b":h?a=b"
 
 
 def test_body_is_content_length_bytes():
@@ -216,7 +254,16 @@ def test_a_fold_that_ends_in_lf_alone_goes_on_as_it_should_be():
         assert parse(REGISTER.replace(b"phone 1.0", value)).data == right
 
 
-@pytest.mark.parametrize("lower", [b"", b"SIP/2.0/UDP ", b'SIP/2.0/UDP h;x="', b"SIP/2.0/UDP h,"])
+@pytest.mark.parametrize(
+    "lower",
+    [
+        b"",
+        b"SIP/2.0/UDP ",
+        b'SIP/2.0/UDP h;x="',
+        b"SIP/2.0/UDP h,",
+        b"SIP/2.0/UDP h :1xSIP/2.0/UDP i",
+    ],
+)
 def test_lower_vias_are_looked_at(lower):
     with pytest.raises(BadMessage, match=r"Via|quoted|host|parameter"):
         parse(REGISTER.replace(b"Max-Forwards", b"Via: " + lower + b"\r\nMax-Forwards"))
@@ -265,9 +312,10 @@ def test_what_decides_has_one_value(name):
 
 def test_a_status_line_has_a_bound():
     headers = RESPONSE[RESPONSE.index(b"\r\n") :]
-    assert parse(b"SIP/2.0 200 " + b"x" * 8_000 + headers).status == 200
+    most = bounds.REQUEST_LINE_BYTES - len(b"SIP/2.0 200 ")
+    assert parse(b"SIP/2.0 200 " + b"x" * most + headers).status == 200
     with pytest.raises(BadMessage, match="too long"):
-        parse(b"SIP/2.0 200 " + b"x" * 9_000 + headers)
+        parse(b"SIP/2.0 200 " + b"x" * (most + 1) + headers)
 
 
 def ask(

@@ -48,6 +48,12 @@ def test_response_with_the_via_we_fixed_and_the_tag_that_there_is():
     assert made.values(h.VIA)[1:] == request.values(h.VIA)[1:]
 
 
+@pytest.mark.parametrize("to", [b"<sip:b@c>", b"sip:b@c ;x = 1", b'"B" <sip:b@c>;x'])
+def test_our_tag_comes_last_in_to(to):
+    request = parse(INVITE.replace(b"<sip:bob@example.com>", to))
+    assert parse(response(request, 486, b"Busy", b"mine")).header(h.TO) == to + b";tag=mine"
+
+
 @pytest.mark.parametrize(
     ("params", "source", "fixed"),
     [
@@ -63,6 +69,7 @@ def test_response_with_the_via_we_fixed_and_the_tag_that_there_is():
         (b";;received=6.6.6.6;alias;a=b", b"192.0.2.10", b";alias;a=b"),
         (b";rport", b"2001:db8::1", b";rport=40000;received=2001:db8::1"),
         (b";rport=", b"1.2.3.4", b";rport=40000;received=1.2.3.4"),
+        (b";x; RPORT ;y", b"1.2.3.4", b";x; RPORT=40000;received=1.2.3.4 ;y"),
     ],
 )
 def test_top_via_fixed(params, source, fixed):
@@ -88,6 +95,7 @@ def test_top_via_of_an_ipv6_phone():
     [
         (b"SIP/2.0/UDP 192.0.2.1", b"192.0.2.1:5060"),
         (b"SIP/2.0/UDP 192.0.2.1:5070", b"192.0.2.1:5070"),
+        (b"SIP/2.0/UDP 192.0.2.1:5070;rport", b"192.0.2.1:5070"),
         (b"SIP/2.0/UDP h:5070;received=192.0.2.1", b"192.0.2.1:5070"),
         (b"SIP/2.0/UDP h;received=192.0.2.1;rport=4", b"192.0.2.1:4"),
         (b"SIP/2.0/UDP [2001:db8::1]:9", b"[2001:db8::1]:9"),
@@ -106,7 +114,7 @@ def test_response_address(via, where):
 
 
 def test_forwarded_request_changes_only_what_it_must():
-    request = parse(REGISTER)
+    request = parse(b"\r\n" + REGISTER)
     top = top_via_fixed(request, SOURCE)
     sent = forwarded_request(request, b"sip:next", OURS, top, 69)
     wanted = (
@@ -167,8 +175,9 @@ def test_edits_that_collide_or_miss_are_mistakes():
     request = parse(INVITE)
     with pytest.raises(ValueError, match="two edits"):
         forwarded_request(request, b"sip:x", OURS, b"v", 69, 0, b"", ((0, None),))
-    with pytest.raises(IndexError):
-        forwarded_request(request, b"sip:x", OURS, b"v", 69, 0, b"", ((99, None),))
+    for index in (-1, request.header_count):
+        with pytest.raises(IndexError):
+            forwarded_request(request, b"sip:x", OURS, b"v", 69, 0, b"", ((index, None),))
 
 
 def test_bytes_after_the_body_are_not_passed_on():
@@ -189,6 +198,7 @@ def test_forwarded_response_edits():
     made = parse(forwarded_response(message, ((contact, b"<sip:x>"),), b"X-A: b\r\n"))
     assert made.header(h.CONTACT) == b"<sip:x>"
     assert made.named(b"x-a") == [b"b"]
+    assert parse(forwarded_response(message, ((contact, b""),))).header(h.CONTACT) == b""
 
 
 def test_forwarded_response_for_us():
@@ -209,6 +219,7 @@ def test_ack_and_cancel():
         assert made.content_length == 0
     assert (ack.to_tag, cancel.to_tag) == (b"theirs", b"")
     assert (ack.max_forwards, cancel.max_forwards) == (70, 69)
+    assert parse(ack_for(sent, refused, 5)).max_forwards == 5
 
 
 # -- Text written piece by piece is the text of its pieces ----------------------------------------
@@ -270,6 +281,7 @@ def test_what_was_taken_stays():
         (TLS, b"phone.example.com", b"192.0.2.7:5061", b"phone.example.com"),
         (TLS, b"phone.example.com:5071", b"192.0.2.7:5071", b"phone.example.com"),
         (WSS, b"x7.invalid", None, b""),
+        (TCP, b"phone.example.com;ttl=none", None, b""),
         (UDP, b"phone.example.com", None, b""),
     ],
 )

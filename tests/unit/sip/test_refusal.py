@@ -87,17 +87,19 @@ def test_all_vias_and_folds_are_repeated_in_order():
     )
 
 
-@pytest.mark.parametrize("via", [b"SIP/3.0/UDP 192.0.2.1", b"SIP/2.0/UDP 192.0.2.1;;=;"])
+@pytest.mark.parametrize("via", [b"SIP/3.0/UDP 192.0.2.1", b"SIP/2.0/UDP 192.0.2.1;;=; ,b"])
 def test_the_refusal_of_an_odd_via_goes_to_the_sender(via):
     answer = refusal(b"OPTIONS sip:a SIP/2.0\r\nVia: %b\r\n\r\n" % via, BadMessage("x"), SOURCE)
     assert answer is not None
     assert refusal_address(answer, SOURCE) is SOURCE
+    assert b"\r\nVia: %b\r\n" % via in answer
 
 
 def test_a_refusal_goes_where_the_topmost_via_says():
     vias = b"Via: SIP/2.0/UDP 198.51.100.7:5070, SIP/2.0/UDP 6.6.6.6\r\nVia: SIP/2.0/UDP 6.6.6.7"
     answer = refusal(b"OPTIONS sip:a SIP/2.0\r\n%b\r\n\r\n" % vias, BadMessage("x"), SOURCE)
     assert refusal_address(answer or b"", SOURCE).hostport == b"198.51.100.7:5070"
+    assert refusal_address(b"SIP/2.0 400 x\r\nVia: SIP/2.0/UDP a.name\r\n\r\n", SOURCE) is SOURCE
 
 
 @pytest.mark.parametrize("via", [b"SIP/2.0/TCP 192.0.2.1", b"SIP/2.0/tls 192.0.2.1;;=;"])

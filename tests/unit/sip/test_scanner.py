@@ -42,9 +42,12 @@ def test_not_what_only_looks_like_it():
         assert found(data) == VALUE
     body = INVITE.replace(b"Call-ID:", b"X-Id:").replace(b"v=0", b"Call-ID: no")
     assert found(body) is None
+    assert found(b"a\ni: odd;and,whole more") == b"odd;and,whole"
 
 
-@pytest.mark.parametrize("data", [b"", b"\r\n", b"\n", b"i:", b"a\ni:", b"a\ni: ", b"\r\n\r\ni: x"])
+@pytest.mark.parametrize(
+    "data", [b"", b"\r\n", b"\n", b"i:", b"a\ni:", b"a\ni: ", b"\r\n\r\ni: x", b"a\n\ni: x"]
+)
 def test_nothing_to_find(data):
     assert found(data) is None
     assert call_id_hash(data) == 0
@@ -54,6 +57,7 @@ def test_far_into_a_large_datagram():
     for size, call_id in ((65_000, b"far"), (66_000, None)):  # which no datagram has
         data = b"OPTIONS sip:a SIP/2.0\r\nX: " + b"y" * size + b"\r\nCall-ID: far\r\n\r\n"
         assert found(data) == call_id
+        assert call_id_hash(data) == (hash_call_id(call_id) if call_id else 0)
 
 
 def test_hash():
@@ -85,9 +89,16 @@ def test_stun_binding(host):
     assert int.from_bytes(answer[26:28]) ^ 0x2112 == 40000
 
 
+def test_stun_has_two_zero_bits_and_a_length_in_words():
+    rest = b"\x21\x12\xa4\x42" + bytes(12)
+    assert classify(b"\x01\x01\x00\x04" + rest + bytes(4)) == STUN
+    assert classify(b"\x00\x01\x00\x02" + rest + bytes(2)) != STUN
+    assert classify(b"\x40\x01\x00\x00" + rest) != STUN
+
+
 @pytest.mark.parametrize(
     "data",
-    [b"", bytes(19), bytes(20), b"\x01\x01\x00\x00\x21\x12\xa4\x42" + bytes(12),
+    [b"", bytes(19), b"\x00\x01" + bytes(18), b"\x01\x01\x00\x00\x21\x12\xa4\x42" + bytes(12),
      b"\x00\x01\x00\x04\x21\x12\xa4\x42" + bytes(12)],
 )  # fmt: skip
 def test_other_stun_is_left_alone(data):
@@ -101,6 +112,7 @@ def test_other_stun_is_left_alone(data):
         (b"OPTIONS sip:a SIP/2.0\r\nTo: <sip:b@a>\r\n", True),
         (b"OPTIONS sip:b@a SIP/2.0\r\n", False),
         (b"OPTIONS sip:a", True),
+        (b"OPTIONS sip:a b@c", True),
         (b"INVITE sip:a SIP/2.0\r\n", False),
         (b"REGISTERS sip:a SIP/2.0\r\n", False),
         (b"RINGING sip:a SIP/2.0\r\n", False),

@@ -1,11 +1,12 @@
 import pytest
 
 from proxy.errors import BadMessage
-from proxy.limits.bounds import AOR_BYTES
+from proxy.limits.bounds import AOR_BYTES, URI_BYTES
 from proxy.sip.grammar import as_bytes, as_text
 from proxy.sip.uri import (
     aor_key,
     escape_user,
+    former_aor_key,
     names_host,
     parse_uri,
     unescape_user,
@@ -32,6 +33,15 @@ def test_least():
     assert (uri.user, uri.host, uri.port, uri.params, uri.headers) == (b"", b"h", 0, b"", b"")
     assert (uri.transport, uri.maddr, uri.lr) == (b"", b"", False)
     assert parse_uri(b"sip:[2001:DB8::1]:5070").hostport == b"[2001:db8::1]:5070"
+    assert parse_uri(b"sip:h;MADDR=Other").maddr == b"other"
+
+
+def test_a_uri_has_a_bound():
+    most = b"sip:".ljust(URI_BYTES, b"h")
+    assert parse_uri(most).raw == most
+    with pytest.raises(BadMessage) as caught:
+        parse_uri(most + b"h")
+    assert caught.value.status == 414
 
 
 @pytest.mark.parametrize("raw", [b"tel:+12125550123", b"URN:service:sos", b"http://x/?y@z"])
@@ -77,6 +87,7 @@ EQUAL = [
     (b"tel:+1", b"TEL:+1"),
     (b"sip:a%2b@h", b"sip:a+@h"),
     (b"sip:a%3Bb@h", b"sip:a;b@h"),
+    (b"sip:a:%70w@h", b"sip:a:pw@h"),
 ]
 DIFFERENT = [
     (b"SIP:ALICE@AtLanTa.CoM;Transport=udp", b"sip:alice@AtLanTa.CoM;Transport=UDP"),
@@ -92,6 +103,7 @@ DIFFERENT = [
     (b"tel:+1", b"tel:+2"),
     (b"sip:a%3Ab@h", b"sip:a:b@h"),
     (b"sip:h;a=%3B", b"sip:h;a=x"),
+    (b"sip:h;a=%2B", b"sip:h;a=+"),
 ]
 
 
@@ -122,12 +134,19 @@ def test_different(left, right):
         (b"sip:a%7f@h", b"a%7F@h"),
         (b"sip:a@[2001:DB8:0::1]", b"a@[2001:db8::1]"),
         (b"sip:example.com", b"example.com"),
+        (b"sips:alice@example.com", b"alice@example.com"),
+        (b"sip:[2001:DB8:0::1]", b"[2001:db8::1]"),
     ],
 )
 def test_aor_key(raw, key):
     assert aor_key(parse_uri(raw)) == key
     if raw.startswith(b"sip"):
         assert aor_key(parse_uri(raw), b"home") == b"".join(key.rpartition(b"@")[:2]) + b"home"
+
+
+def test_the_key_of_a_record_that_the_first_version_wrote():
+    assert former_aor_key(parse_uri(b"sip:%61%2b@[0::1]:5061")) == b"a%2B@[::1]:5061"
+    assert former_aor_key(parse_uri(b"sips:a@H:5061")) == b"a@h"
 
 
 @pytest.mark.parametrize("user", [b"a", b"%61"])
@@ -168,6 +187,10 @@ def test_another_host_goes_without_the_port_of_the_old_one():
     assert uri_with(uri, None, b"B", None) == b"sip:bob@B;x"
     assert uri_with(uri, b"eve", None, None) == b"sip:eve@a:5070;x"
     assert uri_with(uri, b"", None, None) == b"sip:a:5070;x"
+    for rest in (b"", b"?y=1", b";x?y=1", b"?y=1;2"):
+        uri = parse_uri(b"sips:bob:pw@[::1]:5070" + rest)
+        assert uri_with(uri, None, None, 7) == b"sips:bob:pw@[::1]:7" + rest
+        assert uri_with(uri, None, None, 0) == b"sips:bob:pw@[::1]" + rest
 
 
 def test_a_host_or_a_machine_of_a_domain_is_found_in_a_contact_without_a_parser():
@@ -177,6 +200,7 @@ def test_a_host_or_a_machine_of_a_domain_is_found_in_a_contact_without_a_parser(
         assert not names_host(value, b"203.0.113.7")
     assert names_host(b"<sip:bob@[2001:db8::1]:5060>", b"2001:db8::1")
     for uri in (b"sip:sip.example.com", b"sip:bob@a.b.example.com:5060", b"sip:example.com"):
-        assert names_host(uri, b"example.com")
+        for value in (uri, uri + b";lr", b"<%b>" % uri):
+            assert names_host(value, b"example.com")
     for uri in (b"sip:notexample.com", b"sip:example.com.net", b"sip:com", b"sip:.example.com@a"):
         assert not names_host(uri, b"example.com")
