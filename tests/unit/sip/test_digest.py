@@ -150,6 +150,8 @@ def test_what_rfc_3261_shows():
     assert (found.algorithm, found.qop, found.nc) == (MD5, 1, 1)
     assert (found.nc_text, found.cnonce) == (b"00000001", b"0a4f113b")
     assert found.response == b"6629fae49393a05397450978507c4ef1"
+    old = read(without(b"qop"))
+    assert (old.qop, old.nc, old.qop_text, old.nc_text, old.cnonce) == (0, 0, b"", b"", b"")
 
 
 @pytest.mark.parametrize(
@@ -174,7 +176,8 @@ def test_other_ways_to_write_the_same(written):
 
 
 @pytest.mark.parametrize(
-    "value", [b"Basic YTpi", b"Digestive x=1", b"Bearer abc", b"", b"digestusername=1", b"NTLM"]
+    "value",
+    [b"Basic YTpi", b"Digestive x=1", b"Bearer abc", b"", b"digestusername=1", b"Digesx a=1"],
 )
 def test_another_scheme_is_ignored(value):
     assert parse_credentials(value) is None
@@ -233,13 +236,11 @@ REFUSED = {
     "qop unknown": GOOD.replace(b"qop=auth", b"qop=auth-conf"),
     "qop list": GOOD.replace(b"qop=auth", b'qop="auth,auth-int"'),
     "response no number": GOOD.replace(b"6629", b"zz29"),
-    "long username": GOOD.replace(b"bob", b"b" * (bounds.AOR_BYTES + 1), 1),
-    "long realm": GOOD.replace(b"biloxi.com", b"b" * (bounds.AOR_BYTES + 1), 1),
-    "long nonce": GOOD.replace(b"dcd9", b"d" * bounds.NONCE_BYTES),
-    "long cnonce": GOOD.replace(b"0a4f", b"0" * bounds.NONCE_BYTES),
-    "long uri": GOOD.replace(b"sip:bob", b"sip:" + b"b" * bounds.URI_BYTES),
+    "qop empty": GOOD.replace(b"qop=auth", b'qop=""'),
+    "opaque twice": GOOD + b", opaque=1",
+    "username* empty": GOOD + b', username*=""',
     "long response": GOOD.replace(b"6629", b"6" * 37) + b", algorithm=other",
-    "many parameters": GOOD + b", x=1" * bounds.PARAMS,
+    "many parameters": GOOD + b", x=1" * (bounds.PARAMS - 8),
 }
 
 
@@ -260,10 +261,12 @@ def test_every_beginning_of_good_credentials():
 
 
 def test_bounds_are_met_exactly():
-    name = b"b" * bounds.AOR_BYTES
-    assert read(GOOD.replace(b"bob", name, 1)).username == name
-    uri = b"sip:".ljust(bounds.URI_BYTES, b"h")
-    assert read(GOOD.replace(b"sip:bob@biloxi.com", uri)).uri == uri
+    sizes = {"username": bounds.AOR_BYTES, "realm": bounds.AOR_BYTES, "uri": bounds.URI_BYTES}
+    for name, size in (sizes | {"nonce": bounds.NONCE_BYTES, "cnonce": bounds.NONCE_BYTES}).items():
+        value = without(name.encode()) + f", {name}=".encode() + b"x" * size
+        assert getattr(read(value), name) == b"x" * size
+        with pytest.raises(BadMessage, match=f"a {name} that is too long"):
+            parse_credentials(value + b"x")
     assert read(GOOD + b", x=1" * (bounds.PARAMS - 9)).nc == 1
     assert read(GOOD.replace(b'"bob"', '"Jäsøn"'.encode())).username == "Jäsøn".encode()
     assert read(GOOD.replace(b"00000001", b"ffffFFFF")).nc == 0xFFFFFFFF

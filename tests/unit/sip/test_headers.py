@@ -51,7 +51,7 @@ def test_addresses_and_the_highest_numbers_of_a_via(written):
 @pytest.mark.parametrize("sent_by", [b"h", b"[::1]", b"h : 5", b"h:5"])
 @pytest.mark.parametrize("params", [b"", b" ;x", b";rport ;y = 1"])
 def test_a_via_ends_with_its_last_word(sent_by, params):
-    value = b"SIP/2.0/UDP " + sent_by + params
+    value = b"SIP/2.0/UDP \t" + sent_by + params
     via = parse_via(b" " + value + b" ; ")
     assert (via.raw, via.params) == (value, params.partition(b";")[2])
     assert parse_via(value + b" ").raw == value
@@ -77,6 +77,7 @@ def test_a_via_with_more_or_less_than_belongs_there(odd):
         (b"Smith, John <sip:a@b>;tag=1", b"Smith, John", b"sip:a@b", b"tag=1", b"1"),
         (b"<sip:@b>;;tag=1;", b"", b"sip:@b", b";tag=1", b"1"),
         (b"sip:a@b <sip:c@d>", b"sip:a@b", b"sip:c@d", b"", b""),
+        (b'" A " <sip:a@b>;x=1 ;', b" A ", b"sip:a@b", b"x=1", b""),
     ],
 )
 def test_name_addr(value, display, uri, params, tag):
@@ -109,11 +110,11 @@ def test_the_uri_of_a_contact_is_that_of_the_first():
 
 
 def test_a_contact_has_nothing_of_the_one_before():
-    first = b'"A" <sip:a@b>;tag=1;q=1;expires=1;+sip.instance=1;reg-id=2147483647'
+    first = b'"A" <sip:a@b>;tag=1;q=1;expires=4294967295;+sip.instance=1;reg-id=2147483647'
     for second in (b"<sip:c@d>", b"sip:c@d", b"<sip:c@d>;+sip.instanze=1;reg-id=2147483648"):
         found = parse_contacts([first + b", " + second])
         assert [(c.raw, c.display, c.tag, c.q, c.expires, c.instance, c.reg_id) for c in found] == [
-            (first, b"A", b"1", 1000, 1, b"1", 2147483647),
+            (first, b"A", b"1", 1000, 4294967295, b"1", 2147483647),
             (second, b"", b"", -1, -1, b"", -1),
         ]
 
@@ -138,8 +139,7 @@ def test_contacts():
 def test_star():
     (only,) = parse_contacts([b" * "])
     assert (only.star, only.uri, only.q, only.expires) == (True, b"", -1, -1)
-    assert only.raw == b"*"
-    assert only.display == b""
+    assert (only.raw, only.display, only.params, only.bracketed) == (b"*", b"", b"", False)
 
 
 @pytest.mark.parametrize(
@@ -149,6 +149,7 @@ def test_star():
         [b"*, *"],
         [b"*;expires=0"],
         [b"<sip:a@b>,"],
+        [b"<sip:a@b> x<sip:c@d>"],
         [b""],
         [b"<sip:a@b>;q=0,5"],
         [b"Smith, John <sip:a@b>"],
@@ -171,7 +172,7 @@ def test_bad_contacts(lines):
         (b".5", 500),
         (b'"0.5"', 500),
         (b"0.12345", 123),
-        *((bad, -1) for bad in (b"", b".", b"1.1", b"2", b"0x", b"-1", b"9" * 5_000)),
+        *((bad, -1) for bad in (b"", b".", b"1.001", b"2", b"0x", b"-1", b"9" * 5_000)),
     ],
 )
 def test_q_values(text, q):
@@ -181,6 +182,7 @@ def test_q_values(text, q):
 def test_numbers_in_quotes_and_numbers_that_are_none():
     (contact,) = parse_contacts([b'<sip:a@b>;expires="0";reg-id="2"'])
     assert (contact.expires, contact.reg_id) == (0, 2)
+    assert parse_contacts([b"<sip:a@b>;expires"])[0].expires == 3600
     (contact,) = parse_contacts([b'<sip:a@b>;expires="";reg-id=0;q;+sip.instance'])
     assert (contact.expires, contact.reg_id, contact.q, contact.instance) == (3600, 0, -1, b"")
 
@@ -189,7 +191,7 @@ def test_routes():
     found = parse_routes([b'<sip:a;lr>;x=y , "P" <sip:b>', b"<sip:c>"])
     assert [route.uri for route in found] == [b"sip:a;lr", b"sip:b", b"sip:c"]
     assert found[0].param(b"x") == b"y"
-    assert len(parse_routes([b"<sip:a>"] * 32)) == 32
+    assert len(parse_routes([b"<sip:a;lr>"] * 32)) == 32
 
 
 @pytest.mark.parametrize("lines", [[b"sip:a;lr"], [b""], [b"<sip:a>,"], [b"<sip:a>"] * 33])

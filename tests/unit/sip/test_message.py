@@ -54,18 +54,19 @@ def test_what_a_message_says(data, fields, via):
 
 
 def test_offsets_cover_the_message_without_a_gap():
-    m = parse(INVITE)
+    data = INVITE.replace(b"Timestamp: 54", b"Timestamp: 54  ")
+    m = parse(data)
     at = m.first_line_end
     for index in range(m.header_count):
         number, name_start, value_start, value_end, line_end = m.span(index)
         assert name_start == at
         assert name_start < value_start <= value_end < line_end
-        name = INVITE[name_start:value_start].rstrip(b": \t")
+        name = data[name_start:value_start].rstrip(b": \t")
         assert h.header_id(name) == number
         at = line_end
     assert at == m.headers_end
-    assert INVITE[m.headers_end : m.body_start] == b"\r\n"
-    assert INVITE[m.body_start : m.body_end] == SDP
+    assert data[m.headers_end : m.body_start] == b"\r\n"
+    assert data[m.body_start : m.body_end] == SDP
 
 
 def test_the_order_of_header_lines_says_nothing():
@@ -127,10 +128,12 @@ def test_methods():
     known = (
         "INVITE ACK BYE CANCEL REGISTER OPTIONS PRACK UPDATE INFO REFER SUBSCRIBE NOTIFY MESSAGE"
     )
-    for method in [*known.split(), "PUBLISH", "INVITED", "INVIT", "invite", "X", "OPTION%"]:
+    for method in [*known.split(), "PUBLISH", "INVITED", "SIP2", "invite", "X", "OPTION%"]:
         data = REGISTER.replace(b"REGISTER", method.encode())
         m = parse(data)
         assert m.method == m.cseq_method == method
+    with pytest.raises(BadMessage, match="not the request's"):
+        parse(REGISTER.replace(b"42 REGISTER", b"42 register"))
 
 
 def test_each_short_form_means_its_name():
@@ -214,6 +217,8 @@ def test_only_a_sip_uri_has_headers_to_lose():
 
 def test_body_is_content_length_bytes():
     assert parse(INVITE + b"trailing").body == SDP
+    assert parse(ask(lines=b"l: 60000\r\n") + bytes(60_001)).body == bytes(60_000)
+    assert parse(ask(lines=b"l : 3\r\n") + b"a\nb").body == b"a\nb"
     without = INVITE.replace(b"Content-Length: %d\r\n" % len(SDP), b"")
     assert parse(without).body == SDP
     assert parse(without).content_length == -1
@@ -305,9 +310,9 @@ def test_no_letter_is_longer_than_it_has_to_be(least, overlong):
     ],
 )
 def test_what_decides_has_one_value(name):
-    lines = b"%b: 1\r\n%b: 2\r\n" % (name, name)
+    lines = b"%b: a\r\n%b: A\r\n" % (name, name)
     with pytest.raises(BadMessage, match="twice"):
-        parse(INVITE.replace(b"Max-Forwards", lines + b"Max-Forwards", 1))
+        parse(b"ACK sip:h SIP/2.0\r\n" + lines + b"\r\n")
 
 
 def test_a_status_line_has_a_bound():
@@ -347,6 +352,20 @@ BOUNDS = {
     "Max-Forwards": (bounds.MAX_FORWARDS, lambda n: ask(lines=b"Max-Forwards: %d\r\n" % n), 400),
     "datagram": (bounds.DATAGRAM_BYTES, lambda n: ask() + b"x" * (n - len(ask())), 513),
 }
+
+
+@pytest.mark.parametrize(("params", "branch"), [(b"", b""), (b";branch=1", b"1")])
+def test_a_branch_from_before_rfc_3261(params, branch):
+    assert parse(ask().replace(b";branch=z9hG4bK1", params)).branch == branch
+
+
+@pytest.mark.parametrize("name", [b"From", b"To"])
+@pytest.mark.parametrize("value", [b"<sip:a>, <sip:b>", b"<sip:a>;tag=" + b"1" * 256])
+def test_either_party_is_one_address_with_a_tag_within_bounds(name, value):
+    other = b"To" if name == b"From" else b"From"
+    lines = b"v: SIP/2.0/UDP h\r\ni: 1\r\nCSeq: 1 ACK\r\n%b: <sip:c>\r\n" % other
+    with pytest.raises(BadMessage, match=f"^{name.decode()}: "):
+        parse(b"ACK sip:h SIP/2.0\r\n%b%b: %b\r\n\r\n" % (lines, name, value))
 
 
 @pytest.mark.parametrize("name", BOUNDS)

@@ -83,6 +83,11 @@ def test_top_via_fixed(params, source, fixed):
     assert parse_via(found).branch == b"z9hG4bK-first"
 
 
+def test_rport_is_filled_in_where_it_stands():
+    request = parse(INVITE.replace(b"5060;branch", b"5060;rport;branch", 1))
+    assert b":5060;rport=40000;received=198.51.100.7;branch=" in top_via_fixed(request, SOURCE)
+
+
 def test_top_via_of_an_ipv6_phone():
     value = b"SIP/2.0/UDP 192.0.2.10:5060"
     request = parse(INVITE.replace(value, b"SIP/2.0/UDP [2001:DB8:0::1]:5060"))

@@ -33,7 +33,8 @@ def test_least():
     assert (uri.user, uri.host, uri.port, uri.params, uri.headers) == (b"", b"h", 0, b"", b"")
     assert (uri.transport, uri.maddr, uri.lr) == (b"", b"", False)
     assert parse_uri(b"sip:[2001:DB8::1]:5070").hostport == b"[2001:db8::1]:5070"
-    assert parse_uri(b"sip:h;MADDR=Other").maddr == b"other"
+    uri = parse_uri(b"SIP:h;MADDR=Other;LR")
+    assert (uri.scheme, uri.host, uri.maddr, uri.lr) == (b"sip", b"h", b"other", True)
 
 
 def test_a_uri_has_a_bound():
@@ -104,6 +105,7 @@ DIFFERENT = [
     (b"sip:a%3Ab@h", b"sip:a:b@h"),
     (b"sip:h;a=%3B", b"sip:h;a=x"),
     (b"sip:h;a=%2B", b"sip:h;a=+"),
+    (b"sip:h?a=1", b"sip:h?a=2"),
 ]
 
 
@@ -191,6 +193,7 @@ def test_another_host_goes_without_the_port_of_the_old_one():
         uri = parse_uri(b"sips:bob:pw@[::1]:5070" + rest)
         assert uri_with(uri, None, None, 7) == b"sips:bob:pw@[::1]:7" + rest
         assert uri_with(uri, None, None, 0) == b"sips:bob:pw@[::1]" + rest
+    assert uri_with(parse_uri(b"sip:h;x"), b"bob", None, 7) == b"sip:bob@h:7;x"
 
 
 def test_a_host_or_a_machine_of_a_domain_is_found_in_a_contact_without_a_parser():
