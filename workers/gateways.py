@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
-from proxy.cluster.destinations import WANTED, Destinations
+from proxy.cluster.destinations import WANTED, Destinations, Fact
 from proxy.errors import ShmError, TableFull
 from proxy.gateways.choice import ORDERS
 from proxy.gateways.gateway import ACCOUNT, Gateway, GatewayEntry, GatewaySet
@@ -271,6 +271,24 @@ def is_wanted(entry: GatewayEntry, known: Destinations | None) -> bool:
     if found is None or len(found.payload) != 2 or found.payload[1] != entry.enabled:
         return entry.enabled
     return found.payload[0] != 0
+
+
+def overtaken(
+    source: GatewaySource, known: Destinations, before: set[Fact], now_ms: int
+) -> set[Fact]:
+    """The commands that a description has overtaken; those `before` do not come back with it.
+
+    They are not forgotten earlier, for other nodes may still have the old description.
+    """
+    commands = {each.about[-1]: each for each in known.all(WANTED) if len(each.payload) == 2}
+    found = set()
+    for entry in (*entries(source.groups), *source.carriers) if commands else ():
+        command = commands.get(entry.name.encode())
+        if command is not None and command.payload[1] != entry.enabled:
+            found.add(command)
+        elif command in before:
+            known.forget(WANTED, entry.name.encode(), now_ms)
+    return found
 
 
 def want(entry: GatewayEntry, enabled: bool, known: Destinations, now_ms: int) -> None:

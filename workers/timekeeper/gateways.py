@@ -22,7 +22,7 @@ from proxy.shm.gateway_table import CHANGED_AT, DOWN, HEARD_AT, MISSES, GatewayT
 from proxy.shm.history import Event, EventKind
 from proxy.versions.hlc import HybridClock
 from workers.child import Child
-from workers.gateways import GatewaySource, entries, switch
+from workers.gateways import GatewaySource, entries, overtaken, switch
 from workers.internal_messages import InternalMessage, send_to_owner
 from workers.recurrence import Recurrences
 from workers.timekeeper.history import HistoryKeeper
@@ -49,6 +49,7 @@ class GatewayKeeper:
         self._known = Destinations(tables.destinations, self._node, HybridClock())
         self._told: dict[str, int] = {}  # down or not, as all nodes of the site know
         self._seen: dict[str, int] = {}  # the version of that
+        self._overtaken: set[Fact] = set()  # commands of an operator
         self._asked: dict[str, float] = {}
         self._questions: defaultdict[str, int] = defaultdict(int)  # since it answered last
         self._serial = 0
@@ -120,6 +121,7 @@ class GatewayKeeper:
 
     def _share(self, wall_ms: int) -> None:
         known = self._known
+        self._overtaken = overtaken(self._source, known, self._overtaken, wall_ms)
         switch(self._source, self._table, known)
         if not self._source.groups:
             self._acts = False

@@ -480,6 +480,29 @@ def test_a_command_holds_until_the_description_says_something_else(child):
         assert found == (wanted if now == before else now)
 
 
+def test_a_command_that_the_description_has_overtaken_does_not_come_back(child):
+    known = Destinations(child.tables.destinations, ME, HybridClock())
+    keeper, table, found = GatewayKeeper(child), child.tables.gateways, []
+    row = table.claim(b"north", NOW)
+    steps = [
+        (True, False),
+        (False, None),
+        (True, None),
+        (True, False),
+        (False, None),
+        (False, True),
+    ]
+    for turn, (described, command) in enumerate(steps):
+        members = {"north": {"uri": "sip:192.0.2.50", "enabled": described}}
+        sets = {"a": GatewaySetSettings.model_validate({"probe": 0, "members": members})}
+        child.config = child.config.model_copy(update={"gateways": sets})
+        if command is not None:
+            want(GatewayEntry("north", "", described), command, known, WALL)
+        keeper.tick(60.0 * turn, WALL)
+        found.append(not table.is_disabled(row))
+    assert found == [False, False, True, False, False, True]
+
+
 def test_priorities_of_a_dispatcher_say_only_who_follows(node):
     entry = GatewayEntry("north", "sip:192.0.2.1")
     groups = {
