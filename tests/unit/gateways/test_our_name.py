@@ -152,6 +152,8 @@ def test_an_account_at_another_port_is_registered_there():
     assert (entry.registrar, entry.contact) == ("sips:carrier.example:5071", f"sip:us@{NAME}")
     whole = entry_of("gw", GatewaySettings.model_validate({**said, "aor": "sip:carrier.example"}))
     assert whole.contact == f"sip:{NAME}", "an account without a user"
+    own = entry_of("gw", GatewaySettings.model_validate({**said, "contact": "sip:me@192.0.2.1"}))
+    assert own.contact == "sip:me@192.0.2.1"
 
 
 @pytest.mark.parametrize(

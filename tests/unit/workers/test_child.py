@@ -20,6 +20,7 @@ from proxy.limits.counters import EVENTS_LOST
 from proxy.shm.history import Event, EventKind
 from proxy.shm.inbox import Inbox
 from workers.child import Child, ChildSpec, Commit, ExitCode, RevisionFollower, run_target
+from workers.clocks import monotonic_ms
 from workers.revision import SUPERVISOR_ROW, ConfigRevision, RevisionBoard
 from workers.supervisor.process import Supervisor
 from workers.supervisor.resources import Resources
@@ -300,6 +301,18 @@ def test_a_child_that_the_system_refuses_its_share_says_so(log, lines):
     ours = SimpleNamespace(resources=held, slots=[], generations=SimpleNamespace(all=[]), log=log)
     assert Supervisor._be_child(ours, slot()) == ExitCode.CRASHED
     assert 'could not begin what="udp worker" reason="no memory"' in lines[-1]
+
+
+def test_a_sign_of_life_has_its_time(child: Child) -> None:
+    child.slot, began = 3, monotonic_ms()
+    child.beat()
+    assert began <= child.tables.slots.row(3).heartbeat <= monotonic_ms()
+
+
+def test_editions_are_counted_from_that_of_the_start():
+    board = RevisionBoard(5)
+    assert (board.offered, board.settled, board.holds) == (5, 5, 5)
+    os.close(board.fd)
 
 
 def test_a_fork_that_answers_a_question_says_nothing_for_its_parent(child: Child) -> None:

@@ -270,6 +270,7 @@ def test_a_program_that_fails_to_take_over_lets_the_old_one_go_on(error, reason,
     [
         ((), "Make a pair of keys for [cluster]."),
         (("db",), "Make missing tables in each database of [storage] urls."),
+        (("ctl",), "usage: sipherd ctl [--help] [-c FILE] METHOD [VALUE ...]\n"),
         (("keygen",), "Make a pair of keys for [cluster]."),
     ],
 )
@@ -452,6 +453,8 @@ def test_a_secret_key_is_for_its_owner_alone(tmp_path, capsys, monkeypatch):
     assert file.stat().st_mode & 0o777 == 0o600
     assert f'peer_keys = {{ 7 = "{public}" }}' in out
     assert secret not in out
+    again = called(capsys, monkeypatch, "keygen", str(file), "--node", "7")[1]
+    assert again.splitlines()[1:] == out.splitlines()[1:]
 
 
 def test_check_says_that_a_certificate_ends_soon(tmp_path, capsys, monkeypatch):

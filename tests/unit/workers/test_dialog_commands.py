@@ -246,13 +246,14 @@ def test_steps_of_a_call_are_in_the_log_at_level_debug(child, lines):
     dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     told = [line for line in lines if "dialog state changed" in line]
     assert len(told) == 1
-    assert "id=7.10.1" in told[0]
+    assert f" id=7.10.1 db_id={desk.record(b'anna').db_id} " in told[0]
     assert "callid=call-anna from_tag=tag-anna to_tag=bob old_state=4 new_state=5" in told[0]
     record = desk.record(b"anna")
     assert record.state == DialogState.DELETED
-    record.callees.append(Leg(b"latest", b"sip:c@192.0.2.3"))
-    tracker.store.watcher(key_of(b"call-anna", b"tag-anna"), 4, encode(record))
-    assert " to_tag=latest " in lines[-1]
+    forked = [*record.callees, Leg(b"latest", b"sip:c@192.0.2.3")]
+    for record.callees, shown in ((forked, "latest"), ([], '""')):
+        tracker.store.watcher(record.key, 4, encode(record))
+        assert f" to_tag={shown} " in lines[-1]
 
 
 def test_who_ends_many_calls_gives_a_sign_of_life_after_each(desk, monkeypatch):

@@ -148,8 +148,11 @@ def test_calls_are_kept_by_them(config, child):
     assert child.tables.dialogs.id_epoch() > 1_700_000_000, "no start gives an id again"
 
 
-def test_an_invite_may_go_on_for_as_long_as_its_callee_may_ring(config):
-    rules = rules_from(with_one(config, "dialog", "sharing_tag", "vip").dialog, 7, timer_c=1_000)
+def test_an_invite_may_go_on_for_as_long_as_its_callee_may_ring(config, child):
+    config = with_one(config, "dialog", "sharing_tag", "vip")
+    child.config = with_one(config, "limits", "timer_c_seconds", 1_000)
+    rules = dialog_rules_of(child)
+    assert rules_from(config.dialog, 7, 180, replicated=True).replicated
     assert (rules.setup_seconds, rules.tag) == (1_120, b"vip")
 
 

@@ -45,7 +45,7 @@ class Gate:
         self.sources = Sources.create(None, 64, unit=1_000, density=5, seed=7)
         self.counters = ProcessTable.create(None, 1, ids.COUNT).counters(0)
         self.bans = Bans(
-            self.sources, Trusted(map(ipaddress.ip_network, trusted)), 60, self.counters, log
+            self.sources, Trusted(map(ipaddress.ip_network, trusted)), 45, self.counters, log
         )
         self.guard = FloodGuard(
             self.sources, self.counters, ids.FLOOD_STOPPED, ids.FLOOD_DISPLACED, self.bans.over
@@ -84,7 +84,7 @@ def test_a_source_is_an_address_or_a_network(gate, host, mate, stranger):
 
 def test_the_ban_ends(gate):
     gate.passed("192.0.2.1", 10)
-    gate.guard.now_ms += 59_999
+    gate.guard.now_ms += 44_999
     assert gate.passed("192.0.2.1", 1) == 0
     gate.guard.now_ms += 1
     assert gate.passed("192.0.2.1", 5) == 5
@@ -110,7 +110,7 @@ def test_one_line_for_each_ban(gate, lines):
     gate.guard.now_ms = 1_000_700  # six in 0.7 s
     gate.passed("192.0.2.1", 1_000)
     (line,) = lines
-    assert "source banned source=192.0.2.1 rate=9 seconds=60" in line
+    assert "source banned source=192.0.2.1 rate=9 seconds=45" in line
 
 
 def test_a_ban_is_kept_for_the_history_and_web_servers(gate, log):
@@ -120,7 +120,7 @@ def test_a_ban_is_kept_for_the_history_and_web_servers(gate, log):
     gate.passed("192.0.2.1", 10)
     (told,) = [Event.decode(data) for *_, data in events.pop(9)]
     who = b"192.0.2.1"
-    assert (told.kind, told.who, told.source, told.seconds) == (EventKind.BANNED, who, who, 60)
+    assert (told.kind, told.who, told.source, told.seconds) == (EventKind.BANNED, who, who, 45)
     assert began <= told.at_ms <= wall_ms()
 
 
@@ -134,7 +134,7 @@ def shared(gate, tmp_path) -> ScriptTable:
 def bans(gate, log, shared) -> Bans:
     """Those of a node that shares them, and takes three wrong passwords."""
     trusted = Trusted([ipaddress.ip_network("10.0.0.0/8")])
-    return Bans(gate.sources, trusted, 60, gate.counters, log, shared, wrong_passwords=3)
+    return Bans(gate.sources, trusted, 90, gate.counters, log, shared, wrong_passwords=3)
 
 
 def banned(gate: Gate) -> dict[str, int]:
@@ -199,8 +199,8 @@ def test_who_sends_too_many_wrong_passwords_is_banned(gate, bans, lines):
     assert banned(gate) == {}
     for host in ("10.1.2.3", "192.0.2.1"):
         bans.note_wrong_password(host)
-    assert banned(gate) == {"192.0.2.1": 60}
-    assert 'source banned source=192.0.2.1 reason="wrong passwords" seconds=60' in lines[-1]
+    assert banned(gate) == {"192.0.2.1": 90}
+    assert 'source banned source=192.0.2.1 reason="wrong passwords" seconds=90' in lines[-1]
     assert bans.lift(source_of("192.0.2.1"))
     bans.note_wrong_password("192.0.2.1")  # the first of three again
     assert banned(gate) == {}
@@ -228,8 +228,9 @@ def test_a_ban_of_another_node_is_lifted_here(gate, bans):
     assert not bans.lift(source_of("192.0.2.1"))
 
 
-def test_a_ban_that_is_said_again_begins_anew(gate, bans):
+def test_a_ban_that_is_said_again_begins_anew(gate, bans, lines):
     assert bans.ban("192.0.2.1", 100)
+    assert lines[-1].endswith(" reason=policy seconds=100\n")
     assert bans.ban("192.0.2.1", 900)
     assert banned(gate) == {"192.0.2.1": 900}
     assert gate.counters.get(ids.FLOOD_BANS) == 1

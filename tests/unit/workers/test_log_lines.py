@@ -140,3 +140,13 @@ def test_renamed_files_are_found_by_their_age_whatever_they_are_called(tmp_path)
         (tmp_path / name).touch(), os.utime(tmp_path / name, (age, age))
     (tmp_path / "log.d").mkdir()
     assert [each.name for each in latest_files(tmp_path / "log")] == names[1:]
+
+
+def test_a_line_says_when_and_who_whatever_other_causes_flood_the_log(log, lines, tokyo):
+    began = datetime.now(UTC).replace(microsecond=0)
+    for event in ["again"] * BURST + ["other"]:
+        log.info(event)
+    when, *words = lines[-1].split()
+    assert words == ["info", f"test[{os.getpid()}]:", "other"]
+    assert began <= datetime.fromisoformat(when) <= datetime.now(UTC)
+    assert not log.remembers

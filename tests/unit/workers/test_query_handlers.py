@@ -318,6 +318,8 @@ def test_a_question_that_finds_no_way_is_asked_again(child, world):
     assert (asked.kind, asked.asker, asked.number) == (Kind.DOMAINS, 3, 1)
     questions.receive(b"\1")
     assert not first.done, "that was no answer"
+    questions.receive(encode_part(Part(1, Status.FAILED, False, [])))
+    assert first.result == StorageResult(Status.FAILED, [])
     fill(ring)
     questions.ask(Kind.DOMAINS, [], second)
     world.wait(1.2)
@@ -381,6 +383,8 @@ def test_who_has_more_patience_is_answered_later(child, world):
 
 def test_nobody_waits_for_a_database_that_is_not_used(child, world):
     child.config, asked = Config(), Pending()
+    child.stop_fd = child.parent_fd = child.bell
+    await_storage(child, 3_600.0)
     StorageClient(child, world.worker).ask(Kind.DOMAINS, [], asked)
     assert asked.result == UNAVAILABLE
 

@@ -38,7 +38,7 @@ CONTACTS = [{"Contact": "sip:a@b", "Expires": 3}, {"Contact": "sip:alice@b", "Ex
                 "Contacts  -",
             ],
         ),
-        ({"\a": 1, "\b": [[2]]}, ["\\x07  1", "\\x08:", "    2"]),
+        ({"\a": 1, "c": 3, "\b": [[2]]}, ["\\x07  1", "c     3", "\\x08:", "    2"]),
         ({"User-Agent": "\x1b[2Jphone\n"}, ["User-Agent  \\x1b[2Jphone\\n"]),
     ],
 )

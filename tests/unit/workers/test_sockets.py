@@ -333,7 +333,8 @@ def test_a_stream_is_known_to_others_by_the_address_of_the_file():
     known = Endpoint("203.0.113.5", 5070)
     for advertised, host in ((None, b"127.0.0.1:5060"), (known, b"203.0.113.5:5070")):
         endpoint = Endpoint("127.0.0.1", 5060, advertised)
-        listener = StreamListener(1, TCP, endpoint, None)  # type: ignore[arg-type]
+        listener = StreamListener(1, WS, endpoint, None)  # type: ignore[arg-type]
+        assert listener.address.transport == listener.advertised.transport == WS
         assert listener.address.hostport == b"127.0.0.1:5060"
         assert listener.advertised.hostport == host
 

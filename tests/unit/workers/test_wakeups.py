@@ -110,4 +110,5 @@ def test_an_owner_is_woken_once_for_each_sleep():
     assert (os.eventfd_read(eventfd), sleepers) == (1, {})
     assert (mailbox.may_sleep(), mailbox.take(9), mailbox.put(b"x")) == (True, [], True)
     assert not is_readable(eventfd), "who takes is awake"
+    assert (mailbox.put(b"y"), mailbox.take(1), mailbox.may_sleep()) == (True, [b"x"], False)
     os.close(eventfd)
