@@ -86,6 +86,16 @@ def test_a_phone_is_gone_since_it_has_left_whatever_was_refused_later(child, kee
     assert (phone["state"], phone["since"]) == ("gone", clock(NOW - 600))
 
 
+def test_a_phone_that_comes_and_goes_is_gone_since_it_left_last(child, keeper):
+    """Its repetitions are counted where the first time stands."""
+    came, went = EventKind.REGISTERED, EventKind.EXPIRED
+    for ago, kind in ((1_200, went), (900, came), (600, went), (300, came), (120, went)):
+        keeper.keep(Event(kind, (NOW - ago) * 1_000, BOB))
+    keeper.keep(CALL._replace(code=404, refuser=refusers.NO_PHONE))
+    keeper.keep(Event(came, (NOW + 60) * 1_000, BOB))
+    assert told(child, "4930111")[0].endswith(f"registered since {clock(NOW - 120)}")
+
+
 def test_a_phone_that_is_away_is_listed_by_what_it_has_done_last(child, keeper):
     for ago, kind in ((900, EventKind.REFUSED), (600, EventKind.EXPIRED), (300, EventKind.REFUSED)):
         event = Event(kind, (NOW - ago) * 1_000, b"Bob@example.com", refuser=refusers.PASSWORD)

@@ -12,7 +12,7 @@ from proxy.errors import ShmError
 from proxy.registrar.binding import Binding
 from proxy.registrar.layout import PUSH, SINCE
 from proxy.shm.event_ring import stem
-from proxy.shm.history import GONE, Event, EventKind, History, Thread
+from proxy.shm.history import GONE, LOOKED_AT, Event, EventKind, History, Thread
 from proxy.sip.address import address_reached
 from workers.control.commands.command import (
     NOT_FOUND,
@@ -155,11 +155,20 @@ def told(kept: History, event: Event, about: bytes, words: Words = WORDS) -> str
 
 def gone_since(kept: History, call: Event) -> str:
     """Since when the phone was gone that a call was for."""
-    for event in islice(kept.of_phone(call.other), MOST):
-        if event.kind not in (EventKind.CALL, EventKind.REFUSED) and event.at_ms <= call.at_ms:
-            is_gone = event.kind in GONE
-            return f" since {clock(event.at_ms // 1_000)}" if is_gone else ""
-    return ", nor was one lately"
+
+    def when(event: Event) -> int:
+        return event.last_ms if event.last_ms <= call.at_ms else event.at_ms
+
+    before = (
+        event
+        for event in islice(kept.of_phone(call.other), MOST)
+        if event.kind not in (EventKind.CALL, EventKind.REFUSED) and event.at_ms <= call.at_ms
+    )
+    # One of the next few may have repeated itself after the newest.
+    last = max(islice(before, LOOKED_AT + 1), key=when, default=None)
+    if last is None:
+        return ", nor was one lately"
+    return f" since {clock(when(last) // 1_000)}" if last.kind in GONE else ""
 
 
 def stamp(at_ms: int) -> str:
