@@ -192,6 +192,7 @@ class GatewayTable:
         self.arena.put_u32(at + _LENGTH, 0)
         self.arena.put_u32(at + _HASH, hash32)
         self.arena.zero(at + _USED_AT, _ROW - _USED_AT)
+        self.arena.put_u32(at + _USED_AT, now_s & _LOW)  # or it would be the next to be given away
         self.arena.put(at + _NAME, name)
         self.arena.put_u32(at + _LENGTH, len(name))  # here the row begins to be the gateway's
         return oldest

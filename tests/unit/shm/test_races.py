@@ -357,6 +357,17 @@ def test_two_who_begin_at_once_give_a_gateway_one_row_and_count_its_failures_tog
         assert table.codes(rows[0]) == {503: 2, 486: 2}
 
 
+def test_a_row_that_a_gateway_has_just_got_is_not_given_to_the_next():
+    def make() -> GatewayTable:
+        return done(GatewayTable.create(None, 2), claim(b"old", 1), claim(b"older", 1))
+
+    def claim(name: bytes, now_s: int = 9) -> Act:
+        return lambda table: table.claim(name, now_s)
+
+    for table, *rows in meetings(make, claim(b"north"), claim(b"south"), 10):
+        assert [*map(table.name_of, rows)] == [b"north", b"south"]
+
+
 def test_names_that_are_entered_at_once_have_a_word_each():
     def enter(*names: bytes) -> Act:
         return lambda words: {name: words.enter(name) for name in names}
