@@ -123,8 +123,7 @@ def load(table: Table) -> layout.Loaded:
         table.repair(stripe)
     table.recount()
     records = table.count
-    lost = max(0, dropped - adopted)
-    return layout.Loaded(records, lost, freed, was_clean=False, same_boot=False)
+    return layout.Loaded(records, dropped - adopted, freed, was_clean=False, same_boot=False)
 
 
 def _clear_pages(table: Table) -> int:
@@ -159,7 +158,7 @@ def _unowned_written(table: Table) -> list[int]:
 
 
 def _keep_reachable(table: Table, kept: bytearray, damaged: bytearray) -> int:
-    """Mark the slots of all chains, cutting and noting the damage."""
+    """Mark the slots of all chains, cutting the damage and noting 1 more than was cut."""
     dropped = 0
     for bucket in range(table.bucket_mask + 1):
         link_at = table.bucket_at(bucket)
@@ -172,7 +171,7 @@ def _keep_reachable(table: Table, kept: bytearray, damaged: bytearray) -> int:
             at = table.slabs.follow(at + _NEXT)
         if bad:
             dropped += bad
-            damaged[bucket] = 1
+            damaged[bucket] = 1 + min(bad, 254)
     return dropped
 
 
@@ -192,7 +191,9 @@ def _settle_slots(table: Table, kept: bytearray, damaged: bytearray) -> tuple[in
             if table.arena.u32(at + _STATE) != _FREE and not kept[at >> 5]:
                 bucket = table.arena.u32(at + _HASH) & table.bucket_mask
                 if damaged[bucket] and _relink(table, at, bucket):
-                    adopted += 1
+                    if damaged[bucket] > 1:  # it makes up for a loss of its own bucket only
+                        damaged[bucket] -= 1
+                        adopted += 1
                 else:
                     table.arena.put_u32(at + _STATE, _FREE)
                     freed += 1

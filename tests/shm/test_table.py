@@ -28,6 +28,15 @@ def put(table: LocationTable, key: bytes, payload: bytes | None, units: int = 1)
     assert table.commit(key, table.snapshot(key)[1], payload, 100, units)
 
 
+def slot_of(table: LocationTable, key: bytes) -> int:
+    return (table.snapshot(key)[1] & 0xFFFF_FFFF) << layout.REF_SHIFT
+
+
+def restarted(table: LocationTable) -> LocationTable:
+    table.close()
+    return LocationTable.attach(table.arena.path)
+
+
 def test_a_record_from_its_first_commit_to_its_last(table):
     """And so again: in the same slot it has another stamp."""
     stamp, stamps = 0, set()
@@ -342,6 +351,14 @@ def test_damage_costs_no_more_than_itself(tmp_path, broken, loaded):
     assert {key: again.snapshot(key)[0] for key in values} == values
     assert examine(again).ok
     again.close()
+
+
+def test_records_that_are_found_again_do_not_make_up_for_others_that_are_lost(table):
+    for key in [*colliding(table, 5), b"alice"]:
+        put(table, key, b"record")
+    table.arena.put_u32(table.bucket_at(5), 0xFFFFFFF0)
+    table.arena.put(slot_of(table, b"alice") + layout.CHECKSUM, b"junk")
+    assert restarted(table).loaded[:3] == (5, 1, 1)
 
 
 def test_of_a_record_and_the_one_before_it_only_one_is_found_again(tmp_path):
