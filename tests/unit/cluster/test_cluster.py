@@ -495,8 +495,14 @@ def test_versions_hours_ahead_are_nobodys_clock(pair):
     pair.run(1000)
     assert not pair.holds(2, b"call")
     assert "lead" in pair.clusters[2].links[1].trouble
-    pair.run(110_000, 50)
+    pair.run(99_000, 500)
+    while not pair.holds(2, b"call") and pair.now < 120_000:
+        pair.run(50, 50)
     assert pair.holds(2, b"call")
+    link = pair.clusters[2].links[1]
+    assert (link.following.quarantine, link.trouble) == (0, "")
+    pair.run(6_000, 100)
+    assert pair.clusters[2].comparison.is_synced()
     assert standing(pair.clusters[2], pair.clusters[2].links[1], pair.now) == "has everything"
 
 
@@ -647,13 +653,16 @@ def test_who_was_taken_out_neither_takes_nor_passes_on():
 def test_a_cluster_keeps_to_its_settings():
     trio = Trio(3, rerouting=False, max_lead_ms=5_000, tables=(3, 1))
     trio.keep = lambda source, target, frame: {source, target} != {1, 3}
-    trio.skew_ms[2] = 6_000
+    trio.skew_ms[2] = 9_000
     trio.clusters[2].activate("vip", trio.now, trio.wall(2))
     trio.run(900, 50)
     one = trio.clusters[1]
     assert [(link.next_hop, link.trouble) for link in one.links.values()] == [(2, ""), (0, "")]
     assert Hello.decode(trio.sent(FrameKind.HELLO)[0].body).tables == (1, 3)
     assert one.tags.get("vip").holder == 0
+    trio.skew_ms[2] = 300
+    trio.run(500, 50)
+    assert one.tags.get("vip").holder == 2, "its clock is good enough now"
 
 
 @pytest.mark.parametrize(("epoch", "position"), [(2, 0), (1, 2)], ids=["of another", "to come"])
@@ -670,11 +679,8 @@ def test_only_changes_that_were_made_here_are_resumed(pair, epoch, position):
 @pytest.mark.parametrize(("credit", "frames"), [(2, 2), (9, 3)])
 def test_the_smaller_of_two_windows_holds(credit, frames):
     pair = Trio(window=3)
-    pair.clusters[1].set_peers((), {})
-    pair.clusters[1].set_peers((2,), {})
     pair.run(1_500, 50)
     pair.keep = lambda source, target, frame: frame.kind != FrameKind.ACK
-    assert pair.clusters[1].links[2].sending.window == 3
     pair.say(FrameKind.ACK, 2, 1, Ack(1, credit, False, True).encode())
     for number in range(5):
         pair.put(1, b"%d" % number)
@@ -705,5 +711,41 @@ def test_a_node_with_more_to_read_comes_back_at_once(pair):
     one.set_peers((), {})
     for number in range(1_100):
         pair.put(1, b"%d" % number, None if number % 2 else b"")
-    assert [one.tick(pair.now, WALL) == pair.now for _ in range(3)] == [True, True, False]
+    for has_more in (True, True, False):
+        assert (one.tick(pair.now, 2 * WALL) == pair.now) == has_more
+        assert (one.replication.stable_ms < 2 * WALL) == has_more
     assert (one.replication.digests.count, one.replication.digests.tombstones) == (550, 550)
+
+
+def test_what_came_from_a_peer_is_not_told_back(pair):
+    for number in (2, 1):
+        pair.frames.clear()
+        phone = Binding(b"sip:alice@192.0.2.%d" % number, b"c", 1)
+        phone.version, phone.origin = pair.put(number, b"call", None), number
+        pair.stores[number].commit(LOCATION, b"alice", encode_bindings([phone]), "edge")
+        pair.run(50)
+        assert [frame.sender for frame in pair.sent(FrameKind.DATA)] == [number]
+
+
+def test_what_is_missed_between_greeting_and_answer_is_not_resumed(pair):
+    cluster, following = pair.clusters[2], pair.clusters[2].links[1].following
+    cluster.set_capability(DESTINATIONS, False, pair.now)
+    pair.keep = lambda source, target, frame: False
+    pair.run(2_000, 100)
+    pair.keep = lambda source, target, frame: frame.kind != FrameKind.WELCOME
+    pair.run(1_000, 50)
+    pair.say(FrameKind.WELCOME, 1, 2, Welcome(0, 9, False).encode())
+    assert following.position == 0, "it has not been answered"
+    cluster.set_capability(DESTINATIONS, True, pair.now)
+    pair.say(FrameKind.WELCOME, 1, 2, Welcome(following.greeting, 0, True).encode())
+    assert following.state == LinkState.CATCHING_UP
+
+
+def test_who_answers_no_question_is_not_waited_for():
+    trio = Trio(3, pace=Pace(seed_wait=0))
+    trio.run(2_000, 50)
+    trio.clusters[1].set_peers((3,), {})
+    trio.clusters[2].compare_now(trio.now)
+    trio.run(12_000, 100)
+    assert trio.clusters[2].links[1].next_hop == 3
+    assert trio.clusters[2].comparison.is_synced()

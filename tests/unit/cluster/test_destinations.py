@@ -95,6 +95,18 @@ def test_the_later_word_wins_on_both_nodes(pair):
     assert [each.payload for each in two.known.all(FOUND)] == [DOWN]
 
 
+def test_who_is_overtaken_while_it_writes_says_it_again(pair):
+    one, _ = pair
+
+    class Slow:
+        def tick(self, now_ms: int, floor: int) -> int:
+            one.known.tell(FOUND, NORTH, UP, NOW)
+            return floor + 1
+
+    assert Destinations(one.table, 1, Slow()).tell(FOUND, NORTH, DOWN, NOW)  # type: ignore[arg-type]
+    assert [each.payload for each in one.known.all(FOUND)] == [DOWN]
+
+
 def test_each_site_has_its_own_finding(pair):
     one, two = pair
     one.known.tell(FOUND, NORTH, DOWN, NOW)

@@ -110,6 +110,21 @@ def test_who_followed_another_leader_follows_the_one_that_goes_on():
     assert sum(cluster.shares()) == PLACES
 
 
+def test_of_three_leaders_who_meet_the_lowest_is_followed_at_once():
+    cluster = Nodes(3)
+    cluster.keep = nothing
+    cluster.run(2 * SOON, 100)
+    cluster.keep = lose(FrameKind.PLACES)
+    cluster.run(SOON, 50)
+    third = cluster.clusters[3]
+    for number in (2, 1):
+        told = PlacesTold(number, cluster.epochs[number], 1, 0, ())
+        cluster.say(FrameKind.PLACES, number, 3, told.encode())
+    cluster.run(100, 50)
+    followed = [what for event, what in third.events() if event == "places on gateways"]
+    assert followed == ["node 3 divides them", "node 1 divides them"]
+
+
 def test_what_an_unreachable_node_holds_is_nobodys_until_its_own_lease_is_over():
     """Also where it followed a leader that is gone."""
     cluster = Nodes(3)
@@ -367,6 +382,7 @@ def test_a_node_without_gateways_is_not_asked(number):
         (30, [Need(15, 13), Need(15, 9)], [15, 15]),  # twice as many free ones is not yet much
         (30, [Need(15, 11, 1), Need(15, 9)], [15, 15]),  # it has places for those it refused
         (30, [Need(15, 14, 5), Need(15, 13, 5)], [15, 15]),  # nothing would be won
+        (30, [Need(10, 15), Need(15, 15)], [10, 15]),  # no further call would get a place
         (9, [Need(5, 5), Need(5, 5)], [4, 4]),
         (30, [Need(15, 15, 9), Need(15, 11)], [19, 11]),  # who refused calls comes first
         (30, [Need(15, 10, 9), Need(15, 9)], [20, 10]),  # more than it has places for

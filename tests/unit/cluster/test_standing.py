@@ -6,6 +6,7 @@ from typing import Any
 
 from proxy.cluster import status
 from proxy.cluster.backlog import Backlog
+from proxy.cluster.messages import FrameKind
 from proxy.cluster.standing import missing
 from proxy.shm import table_ids
 from tests.unit.cluster.trio import Trio
@@ -22,6 +23,21 @@ def test_who_has_all_of_ours_and_is_not_synced():
     trio.run(8_000)
     assert trio.clusters[1].links[2].sending.whole
     assert said(trio) == {"node 2": "compares, catching up"}
+
+
+def test_who_confirms_nothing_is_behind_after_one_second_and_stuck_after_five(pair):
+    pair.keep = lambda source, target, frame: frame.kind != FrameKind.ACK
+    pair.put(1, b"north")
+    pair.run(1, 1)
+    for ms, words in (
+        (999, "has everything"),
+        (1, "1 gateway behind, catching up"),
+        (3_999, "1 gateway behind, catching up"),
+        (1, "1 gateway behind, takes nothing for 5 s"),
+    ):
+        pair.run(ms // 100 * 100, 100)
+        pair.now += ms % 100
+        assert said(pair) == {"node 2": words}
 
 
 def test_a_way_is_one_that_both_ends_can_use():
@@ -56,6 +72,7 @@ def test_what_is_missing():
     for number in range(2_000):
         backlog.add(table_ids.LOCATION, b"%d" % number)
     assert missing(backlog, 5) == "2000 changes"
+    assert missing(backlog, 1_005) == "1000 contacts"
     few = Backlog(2)
     for key in (b"a", b"b", b"c"):
         few.add(table_ids.LOCATION, key)

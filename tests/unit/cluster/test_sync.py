@@ -169,3 +169,37 @@ def test_a_repair_that_finds_no_room_is_said_and_tried_again_soon(error):
     assert [cluster.wire.tallies[each] for each in ("refused", "snapshots_failed")] == [1, 1]
     assert nodes.answers(Pace().repair_soon - 50) == []
     assert nodes.answers(100) == ["2 SYNC_ASK"]
+
+
+def test_a_donor_rests_while_its_window_is_full():
+    nodes = Scripted(2)
+    for number in range(20):
+        nodes.put(1, b"%d" % number, bytes(bounds.SNAPSHOT_BYTES))
+    nodes.ask(2)
+    nodes.run(30, 1)
+    assert nodes.answers(0) == ["2 SNAPSHOT 1"] * 16
+    assert nodes.clusters[1].due() > nodes.now
+
+
+def test_nobody_asks_before_its_own_sums_are_right():
+    nodes = Scripted(2)
+    nodes.stores[1].overrun = True
+    nodes.clusters[1].compare_now(nodes.now)
+    assert [nodes.answers(), nodes.answers()] == [[], ["2 SYNC_ASK"]]
+
+
+def test_nothing_that_was_begun_with_a_node_goes_on_with_its_successor():
+    nodes = Scripted(2)
+    cluster, link = nodes.clusters[1], nodes.clusters[1].links[2]
+    cluster.compare_now(nodes.now)
+    nodes.ask(2)
+    nodes.put(2, b"call", later=4_000_000)
+    nodes.answers()
+    assert link.following.quarantine
+    nodes.say(FrameKind.DATA, 2, 1, encode_records(bytes([9]) + bytes(7), []), 10)
+    nodes.boot(2)
+    nodes.confirm(2, 0)
+    nodes.put(1, b"call")
+    cluster.replication.pump(nodes.now, nodes.wall(1))
+    assert cluster.ready() == []
+    assert (cluster.comparison.is_waited_for, link.following.quarantine) == (False, 0)
