@@ -18,7 +18,14 @@ from proxy.shm.shards import Shards
 from proxy.shm.worker_table import WorkerCommand
 from proxy.sip.address import address_of
 from proxy.sip.scanner import call_id_hash, hash_call_id
-from workers.internal_messages import CLUSTERER, KEPT, Deliveries, send_internal, send_to_owner
+from workers.internal_messages import (
+    CLUSTERER,
+    KEPT,
+    Deliveries,
+    send_internal,
+    send_to_owner,
+    tell_workers,
+)
 from workers.streams.delivery import Delivery
 from workers.tables.shared_files import inbox_file, kept_file
 from workers.udp.dispatch import Dispatch, Predecessor
@@ -138,6 +145,14 @@ def test_a_full_inbox_refuses(child):
     while send_internal(child, 0, 1, b"x" * 60_000):
         sent += 1
     assert 60 < sent < 80
+
+
+def test_all_workers_are_told(child):
+    for place in (0, 1):
+        child.tables.places.enter(place, 2, WorkerCommand.DRAIN)
+    child.tables.places.announce()
+    tell_workers(child, 1, b"news")
+    assert [child.tables.inbox(place).pop(9)[0][-1] for place in (0, 1)] == [b"\1news"] * 2
 
 
 def test_a_worker_that_came_after_this_process_is_told_all_the_same(child):
