@@ -162,7 +162,7 @@ class Branch(TransactionUser):
                 context.fall_silent(self, now)
         elif timer == CANCEL_PATIENCE:
             context.give_up_on(self, now)
-        elif now < self.timer_c_at:
+        elif now + 0.002 < self.timer_c_at:  # less would come to a timer of 0 s, again and again
             self.watch(context.worker, now)
         else:
             context.worker.counters.add(TIMER_C_FIRED, 1)

@@ -424,6 +424,16 @@ def test_of_too_many_targets_the_best_are_tried(tmp_path):
     assert kit.log == [f"too many targets {said}"]
 
 
+@pytest.mark.parametrize("rings_after", [1e-9, 0.0005, 0.001, 0.0015, 0.5, 0.9995])
+def test_timer_c_is_not_looked_at_for_ever_in_its_last_moment(tmp_path, rings_after):
+    kit = kit_of(tmp_path, "request.relay(request.lookup()[:1])")
+    ringing = kit.request("INVITE", "sip:bob@example.com")[-1]
+    kit.advance(rings_after)
+    kit.answer(ringing, 180)
+    assert kit.advance(180.99) == []
+    assert {one.line.split()[0] for one in kit.advance(1.02)} == {"CANCEL"}
+
+
 def test_timer_c_has_the_time_of_its_setting_since_a_phone_was_heard_last(tmp_path):
     kit = kit_of(tmp_path, "request.relay(request.lookup())")
     kit.world.worker.timer_c = 12.0
