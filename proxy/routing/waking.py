@@ -177,6 +177,8 @@ class Waker:
         if context is None or context.final_status or branch.state > CALLING or branch.given_up:
             if one.key and branch.given_up and not branch.heard:
                 self.cancel(one)
+            if context is not None and branch.state == LOCATING:  # no CANCEL ends a MESSAGE's
+                self.give_up(one, now)
             return self.forget(one)
         phone = self.phone_now(one)
         if phone is not None:

@@ -286,6 +286,16 @@ def test_the_desk_phone_answers_before_the_other_comes(phones, method, told):
     assert phones.kit.advance(1) == []
 
 
+def test_a_message_that_the_desk_phone_has_taken_leaves_no_cycle(phones):
+    phones.kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
+    phones.sleep()
+    desk = phones.kit.request("MESSAGE", "sip:bob@example.com")[-1]
+    branches = phones.kit.world.layer.servers.of("MESSAGE")[0].user.context.branches
+    phones.kit.answer(desk, 200)
+    phones.kit.advance(40)
+    assert [branch.context for branch in branches] == [None, None]
+
+
 def test_a_desk_phone_that_is_busy_waits_for_the_other(phones):
     phones.kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     phones.sleep()
