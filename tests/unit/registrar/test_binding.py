@@ -228,11 +228,18 @@ def test_q_is_written_as_the_grammar_has_it(q, text):
 
 def test_contact_lines():
     one, two, gone = phone(), phone(), phone()
-    one.q, one.reg_id = 500, 1
+    one.q, one.reg_id = 500, 70_000
     two.contact, two.instance, two.expires = b"sip:bob@198.51.100.2", b"", 0
     gone.expires = 1_000
     assert contact_lines(encode([one, two, gone]), 3, 1_000) == (
         b"Contact: <sip:alice@192.168.1.10:5060;transport=udp;ob>;q=0.5;expires=1000"
-        b';+sip.instance="<urn:uuid:f81d4fae-7dec-11d0-a765-00a0c91e6bf6>";reg-id=1\r\n'
+        b';+sip.instance="<urn:uuid:f81d4fae-7dec-11d0-a765-00a0c91e6bf6>";reg-id=70000\r\n'
         b"Contact: <sip:bob@198.51.100.2>;expires=3600\r\n"
     )
+
+
+def test_each_binding_counts_and_a_permanent_one_is_never_due():
+    one, two = phone(), phone()
+    two.expires = 0
+    payload = encode([one, two])
+    assert (live_count(payload, 2, 1_999), due_at(payload, 2)) == (2, 2_000)

@@ -275,6 +275,9 @@ def test_methods():
     assert (
         methods_mask(b"INVITE,ACK,CANCEL,OPTIONS,BYE,INFO,REFER,NOTIFY,SUBSCRIBE,MESSAGE") == 5951
     )
+    names = b"INVITE CANCEL ACK BYE INFO OPTIONS UPDATE REGISTER MESSAGE SUBSCRIBE NOTIFY PRACK"
+    bits = [methods_mask(name) for name in (*names.split(), b"REFER", b"PUBLISH", b"OTHER")]
+    assert bits == [1 << bit for bit in range(15)], "as rows of OpenSIPS have them"
     assert methods_mask(b"invite") == OTHER_METHOD  # methods are case-sensitive
     assert methods_mask(b"INVITE, INVITE, DO, QAUTH") == 1 | OTHER_METHOD
     assert methods_mask(b" , ,") == methods_mask(b"") == ALL_METHODS  # it says nothing

@@ -61,6 +61,7 @@ def test_what_a_ping_is(registrar):
     assert (address.hostport, listener) == (b"198.51.100.7:5060", 1)
     assert message.sent_by() == LISTENER
     assert message.call_id == b"c@us"
+    assert (message.from_uri, message.to_uri) == (b"sip:" + LISTENER, message.request_uri)
     assert message.via.param(b"node") == b"2"
     more = [parse(ping[0]).cseq for ping in clock.play(10 * INTERVAL)]
     assert len({message.cseq, *more}) == 11  # none passes for a repetition

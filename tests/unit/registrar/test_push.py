@@ -239,7 +239,7 @@ def test_a_request_repeated_changes_nothing(phones):
     assert phones.bindings() == before
 
 
-@pytest.mark.parametrize("wanted", [b"", b";q=0.5"])
+@pytest.mark.parametrize("wanted", [b"", b";q=0.5", b";q=0"])
 def test_a_phone_that_answers_no_pings_sleeps(phones, wanted):
     phones.register(contact(more=wanted), EXPIRES)
     (awake,) = lookup(phones.table, AOR, "INVITE", NOW)

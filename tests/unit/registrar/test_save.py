@@ -72,6 +72,8 @@ def test_a_refresh_rewrites_what_changed_only(registrar):
     [
         ({"call_id": b"other"}, (C1, b"User-Agent: a"), "call_id"),
         ({}, (C1, b"User-Agent: b"), "user_agent"),
+        ({"call_id": b"c1@phon"}, (C1, b"User-Agent: a"), "call_id"),
+        ({}, (C1,), "user_agent"),
         ({}, (C1, b"User-Agent: a", b"Allow: BYE"), "methods"),
         ({}, (C1 + b";" + INSTANCE, b"User-Agent: a"), "instance"),
         ({}, (C1, b"User-Agent: a", b"Path: <sip:edge.example.com;lr>"), "path"),
@@ -103,6 +105,7 @@ def test_a_refresh_with_another_text_replaces_the_binding(registrar, fields, lin
         ((b"198.51.100.7", 5060), b"sip:198.51.100.7@10.0.0.1", b"", b"198.51.100.7:5060"),
         ((b"198.51.100.7", 5060), b"sip:198.51.100.7@198.51.100.7", b"", b""),
         ((b"198.51.100.7", 5060), b"sip:a@198.51.100.7:0", b"", b"198.51.100.7:5060"),
+        ((b"198.51.100.7", 5060), b"sip:a@198.51.100.7:5060;line=a:0", b"", b""),
         # by another proxy, whose address says nothing of the phone's
         ((b"198.51.100.7", 5060), b"sip:a@10.0.0.1", b"\r\nVia: SIP/2.0/UDP 10.0.0.1", b""),
     ],
@@ -185,6 +188,7 @@ def test_several_contacts_one_line_or_many(registrar):
         ({"max_expires": 0}, (C1, b"Expires: 4294967295"), 2**32 - 1 - NOW),  # the last second
         ({"expires_jitter": 0.1, "uniform": lambda: 0.5}, (C1,), 3420),
         ({"short_expires": "raise"}, (C1 + b";expires=59",), 60),
+        ({"expires_jitter": 0.1, "uniform": lambda: 0.999}, (C1,), 3241),  # never more than that
     ],
 )
 def test_expiry(registrar, settings, lines, seconds):
@@ -200,6 +204,29 @@ def test_a_phone_behind_a_nat_may_have_to_come_back_sooner(registrar):
     assert [binding.expires - NOW for binding in registrar.bindings()] == [120, 90]
     registrar.register(C1, cseq=2)
     assert registrar.bindings()[0].expires == NOW + 3600
+    registrar.register(C2 + b";q=0.3", cseq=3)  # a plain refresh
+    assert [(each.expires - NOW, each.q) for each in registrar.bindings()] == [
+        (3600, -1),
+        (120, 300),
+    ]
+
+
+def test_too_brief_a_time_is_refused_with_the_least(registrar):
+    registrar.use(min_expires=90)
+    result = registrar.register(C1, C2 + b";expires=89", b"Expires: 600")
+    assert (result.status, result.headers) == (423, b"Min-Expires: 90\r\n")
+    assert registrar.register(C1 + b";expires=90", b"Expires: 89").status == 200
+
+
+def test_what_a_request_names_is_renewed_and_nothing_else(registrar):
+    registrar.register(contact(1) + b";q=0.5", contact(2), contact(3), b"User-Agent: a")
+    registrar.register(contact(1), contact(2), cseq=2, now=NOW + 1)
+    found = [
+        ((each.version >> 16) // 1000, each.q, each.user_agent) for each in registrar.bindings()
+    ]
+    assert found == [(NOW + 1, -1, b""), (NOW + 1, -1, b""), (NOW, -1, b"a")]
+    registrar.use(max_contacts=2, when_full="refuse")  # by a reload: it is for new ones
+    assert registrar.register(contact(1), cseq=3, call_id=b"rebooted").status == 200
 
 
 def test_removal(registrar):
@@ -273,6 +300,7 @@ def test_a_retransmission_is_answered_alike_and_writes_nothing(registrar, later,
         (C1 + b";expires=0",),  # would remove what the first one bound
         (C1, b"Contact: <sip:new@198.51.100.9>"),  # partly new
         (C1, C2),  # which is another phone's by now
+        (C1, C2 + b";expires=0"),
         (b"Contact: <sip:%61lice@198.51.100.7>",),  # equal, but not what was sent
     ],
 )

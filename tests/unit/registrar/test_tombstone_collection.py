@@ -30,8 +30,9 @@ def table(tmp_path: Path) -> Iterator[LocationTable]:
 
 def bury(table: LocationTable, version: int) -> None:
     gone = tombstone_of(Binding(C1), NOW, 7)
+    earlier = tombstone_of(Binding(b"sip:earlier"), NOW, 7)  # the newest of a record counts
     gone.version = version
-    commit_bindings(table, b"gone%d@x" % version, 0, [gone])
+    commit_bindings(table, b"gone%d@x" % version, 0, [earlier, gone])
 
 
 def register(table: LocationTable, number: int) -> None:
@@ -93,16 +94,17 @@ def test_what_was_seen_of_a_crowd_that_has_gone_counts_no_more(table):
     for number in range(1, SHARE + 11):
         bury(table, number)
     graves = TombstoneCollector(table)
-    graves.tick(0, 10 * CAPACITY), graves.tick(0, 1)
+    graves.tick(0, 10 * CAPACITY), graves.tick(0, SHARE // 2)
     assert graves.under_way
     for number in versions(table):
         key = b"gone%d@x" % number
         table.commit(key, table.snapshot(key)[1], None, 0, 0)
     assert (graves.tick(0, 1), graves.under_way) == (0, False)
-    for number in range(1, SHARE + 3):
-        bury(table, number)
-    assert [graves.tick(0, 10 * CAPACITY) for _ in range(2)] == [0, 2]
-    assert versions(table) == list(range(3, SHARE + 3))
+    for first in (1, 101):
+        for number in range(first, first + SHARE + 2):
+            bury(table, number)
+    assert [graves.tick(0, 10 * CAPACITY) for _ in range(2)] == [0, SHARE + 4]
+    assert versions(table) == list(range(103, SHARE + 103))
 
 
 def test_the_last_of_the_room_is_for_phones(table):

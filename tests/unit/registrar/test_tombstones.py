@@ -190,6 +190,15 @@ def test_a_flow_that_an_operator_replaces_does_not_come_back(node):
     assert (live(node), dead(node)) == ([C1], [b"<urn:uuid:a>\x001"])
 
 
+def test_a_move_to_another_name_is_as_new_as_the_clock_and_brings_nothing_removed_back(node):
+    node.register(contact(C1), contact(C2), to=b"<sip:former@example.com>")
+    node.register(contact(C1), b"Expires: 0")
+    node.editor.move(b"former@example.com", AOR, NOW + 5, (NOW + 5) * 1000)
+    assert (live(node), dead(node), node.bindings()[0].modified) == ([C2], [C1], NOW + 5)
+    node.editor.move(AOR, b"former@example.com", NOW + 9_000, (NOW + 9_000) * 1000)  # all ran out
+    assert [each.version >> 16 for each in node.bindings()] == [(NOW + 9_000) * 1000]
+
+
 def test_the_sweep_takes_them_when_nobody_can_bring_them_back(node):
     table = node.table
     node.register(contact(C1))

@@ -16,7 +16,7 @@ from proxy.registrar.binding import Binding, encode
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.contact_id import MASK, contact_id, contact_ids, former_id
 from proxy.registrar.layout import BEHIND_NAT, REMOVED
-from proxy.registrar.opensips_part import KeptParts, kept_of
+from proxy.registrar.opensips_part import NOTHING, KeptParts, kept_of
 from proxy.registrar.row_differences import (
     IN_DOUBT,
     Difference,
@@ -98,6 +98,7 @@ def test_a_binding_comes_back_from_its_row(texts, q, number, flags, version):
     row = location_row(AOR, binding, 7, as_time)
     assert "\0" not in "".join(json.loads(row["kv_store"]).values()), "OpenSIPS refuses it"
     assert row["kv_store"].isascii()
+    assert kept_of(row) == NOTHING, "none of our keys passes for somebody else's"
     for column, width in WIDTHS.items():
         assert row[column] is None or len(row[column]) <= width
     row["q"] = row["q"] and round(row["q"], 2)  # as the column has it
@@ -141,7 +142,7 @@ def test_a_row_is_what_opensips_would_have_written():
 
 def test_who_has_no_domain_in_his_row():
     row = location_row(b"alice", Fresh.binding(), 7, as_time)
-    assert reader().aor(row) == b"alice"
+    assert (row["domain"], reader().aor(row)) == (None, b"alice")
     without_domains = RowReader(b"default.example", int, names_domains=False)
     assert without_domains.aor(row) == b"alice@default.example"
     assert reader().binding({**row, "callid": ""})[1].call_id == b"Default-Call-ID"
@@ -382,6 +383,7 @@ def test_keys_of_others_are_told_from_ours():
         (b"a" * 256, False),
         ("ë".encode() * 256, False),
         (b"Zo\xeb", False),
+        (b"Zo\xeb ", False),
     ],
 )
 def test_what_a_column_would_lose_is_kept_beside_it(value, is_whole):
@@ -504,10 +506,11 @@ def test_each_refresh_has_its_own_time_and_what_was_told_stays_known(table):
     for number, (version, origin) in enumerate(((5, NODE), (6, 1), (6, NODE), (6, NODE)), -2):
         made = binding()
         made.version, made.origin, made.modified = version, origin, 200 + number
+        made.cseq = 70_000
         store(table, made, key=b"%d@x" % number)
         known[b"%d@x" % number] = KnownRows((number + 2, 5), rest(made), told=3)
     found = sort_out(known, table, known, NODE, str)
-    assert [row[4] for row in found.refreshed] == ["200", "201"]
+    assert [row[3:5] for row in found.refreshed] == [(70_000, "200"), (70_000, "201")]
     assert {each.told for each in found.known.values()} == {3}
 
 
@@ -564,6 +567,8 @@ def test_only_what_has_changed_is_written():
     second = differs(first.known, bound(b"sip:1", 8), bound(b"sip:2", 9))
     assert second is not None
     assert [row["contact"] for row in second.rows] == ["sip:1"], "though another one is newer"
+    assert second.deleted == {}
+    assert differs(KnownRows((TWO, 9, ONE, 5)), bound(b"sip:2", 9), bound(b"sip:1", 5)) is None
 
 
 @pytest.mark.parametrize(
@@ -651,6 +656,7 @@ MERGED = [
     ([bound(expires=5_000)], [bound(version=6, expires=999)], [bound(version=6, expires=999)]),
     ([removed(version=5)], [bound(version=5)], None),  # what was removed does not come back,
     ([removed(version=4)], [bound(version=5)], [bound(version=5)]),  # unless it registered later
+    ([removed(version=9)], [bound(b"sip:2")], [removed(version=9), bound(b"sip:2")]),
     ([removed(b"*", 5)], [bound(version=5), bound(b"sip:2", 4)], None),
     ([removed(b"*", 5)], [bound(), bound(b"sip:2", 6)], [removed(b"*", 5), bound(b"sip:2", 6)]),
 ]

@@ -28,3 +28,10 @@ def test_a_long_message_is_kept_as_far_as_there_is_room():
     assert kept.of_call(b"x" * 300, 3) == [KeptMessage(1, *sides, b"x" * 255, b"I" * 8_192)]
     with pytest.raises(ShmError):
         KeptMessage.decode(b"cut off")
+
+
+def test_a_call_is_found_behind_many_with_a_like_name():
+    kept = KeptMessages.create(None, SMALLEST)
+    for at_us in range(300):
+        kept.keep(KeptMessage(at_us, b"a:1", b"b:1", b"1@%d.example" % at_us, b"BYE"))
+    assert [each.at_us for each in kept.of_call(b"1@0.example", 3)] == [0]
