@@ -90,7 +90,8 @@ def family(*actions: Callable[[], object]) -> Iterator[list[int]]:
             assert wait(pid) == -signal.SIGKILL
 
 
-def colliding(table: Table, count: int) -> list[bytes]:
-    """Keys that all fall into the fifth bucket."""
+def colliding(table: Table, count: int, bucket: int = 5) -> list[bytes]:
+    """Keys that all fall into one bucket."""
     keys = (b"u%d@example.com" % number for number in range(1_000_000))
-    return list(islice((key for key in keys if table.hash_of(key) & table.bucket_mask == 5), count))
+    alike = (key for key in keys if table.hash_of(key) & table.bucket_mask == bucket)
+    return list(islice(alike, count))

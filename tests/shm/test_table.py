@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import struct
 from contextlib import nullcontext
 from functools import partial
@@ -14,6 +15,7 @@ from proxy.shm import layout
 from proxy.shm.arena import Arena
 from proxy.shm.change_reader import ChangeReader, change_of
 from proxy.shm.changes import ChangeRing
+from proxy.shm.dialog_table import DialogTable
 from proxy.shm.earliest import earliest
 from proxy.shm.in_parts import in_parts
 from proxy.shm.location_table import LocationTable
@@ -51,6 +53,14 @@ def test_a_record_from_its_first_commit_to_its_last(table):
     assert not table.commit(b"alice", max(stamps), b"three", 1, 1), "that one has gone"
     assert table.commit(b"alice", 0, None, 0, 0), "there is none to delete"
     assert table.count == 0
+
+
+def test_keys_with_the_same_hash_are_two(table):
+    one, other = b"045212@example.com", b"057607@example.com"
+    assert table.hash_of(one) == table.hash_of(other)
+    for key in (one, other):
+        put(table, key, key)
+    assert [table.read(one), table.read(other)] == [one, other]
 
 
 @pytest.mark.parametrize("size", [0, 1, 63, 64, 300, 4096, 60_000, 65_536 - 40 - 5])
@@ -201,13 +211,53 @@ def test_a_table_comes_back_as_it_was_left(tmp_path):
         (BOOT, True, True),
         (b"boot-2", False, False),
         (b"boot-2", False, True),
+        (BOOT, False, False),
     ):
         again = LocationTable.attach(path, boot_id=boot)
         assert again.loaded == layout.Loaded(500, 0, 0, was_clean=clean, same_boot=same)
         assert (again.count, again.units) == (500, 1000)
         assert again.snapshot(b"k77")[0] == b"v77"
         assert again.expires_at(b"k77") == 177
+        header = layout.read(again.arena, again.KIND, layout.TABLE_LAYOUT)
+        assert header[1:5] == (3, 5, boot, False)
         again.close()
+    assert header.epoch == 5, "how often it was opened"
+
+
+def test_after_a_power_cut_no_lock_is_held_and_every_stripe_counts_anew(make_table, tmp_path):
+    table = make_table(2_048)
+    names, last = (b"k%d" % number for number in range(30_000)), table.bucket_mask
+    keys = [key for key in names if table.hash_of(key) & last in (0, 1_023, last)][:9]
+    assert len({table.hash_of(key) & last for key in keys}) == 3
+    for key in keys:
+        put(table, key, bytes(60_000), 300)
+    stripes = [table.stripe_at(0), table.stripe_at(last)]
+    for at in stripes:
+        table.arena.zero(at + layout.BESIDE_LOCK + 4, 12)
+    locks = [*stripes, table.slabs.lock_of(len(layout.SLOT_SIZES) - 1, layout.LISTS - 1)]
+    for at in locks:
+        table.arena.lock(at)
+    again = LocationTable.attach(str(shutil.copy(table.arena.path, tmp_path / "cut")))
+    for at in locks:
+        table.arena.unlock(at)
+        assert not again.arena.lock(at)
+        again.arena.unlock(at)
+    assert (again.loaded[:3], again.gauges()) == ((9, 0, 0), (9, 2_700))
+    assert examine(again).ok
+    again.close()
+
+
+def test_what_a_dead_writer_has_left_in_no_chain_is_given_back_by_a_start(make_table):
+    """Also the last slot of a page; and a full table is as full as its records make it."""
+    table = make_table(3)
+    for key in (b"alice", b"bob", b"carol"):
+        put(table, key, bytes(65_000))
+    for key in (b"alice", b"bob"):
+        table.arena.put_u32(table.bucket_at(table.hash_of(key)), 0)
+    table.arena.put_u64(layout.OWN_WORDS + 8, 0)  # the quick count of records
+    again = restarted(table)
+    assert again.loaded[:3] == (1, 0, 2)
+    assert (fill(again, b"x"), examine(again).ok, examine(again).leaked) == (2, True, 0)
 
 
 def test_a_file_that_cannot_be_is_refused_with_a_sentence(tmp_path):
@@ -221,8 +271,10 @@ def test_a_file_that_cannot_be_is_refused_with_a_sentence(tmp_path):
     (tmp_path / "other").write_bytes(bytes(10_000))
     with pytest.raises(ShmError, match="not a sipherd shared file"):
         LocationTable.attach(str(tmp_path / "other"))
-    with pytest.raises(ShmError, match="not possible"):
-        LocationTable.create(str(tmp_path / "zero"), 0)
+    for capacity, each in ((0, 0), (1 << 20, 1 << 18)):  # a link reaches 128 GiB
+        with pytest.raises(ShmError, match="not possible"):
+            LocationTable.create(str(tmp_path / "none"), capacity, bytes_per_record=each)
+    assert layout.plan_table(1 << 20, 1 << 17)[0][:2] == (1 << 20, 1 << 20)
     with pytest.raises(ShmError):
         LocationTable.attach(str(tmp_path))
 
@@ -253,7 +305,9 @@ def test_a_header_that_does_not_match_is_refused(tmp_path, offset, sentence):
 def test_a_file_of_another_kind_or_layout_is_refused(tmp_path):
     sizes, size = layout.plan_table(64, 600)
     odd = (*sizes[:3], 1, *sizes[4:])  # which this program would not plan
+    larger, _ = layout.plan_table(64, 99_000)
     for name, kind, text, geometry, sentence in (
+        ("size", b"location", layout.TABLE_LAYOUT, larger, "contradicts itself"),
         ("kind", b"dialog", layout.TABLE_LAYOUT, sizes, "holds something else than location"),
         ("layout", b"location", "another", sizes, "another record layout"),
         ("geometry", b"location", layout.TABLE_LAYOUT, odd, "contradicts itself"),
@@ -324,9 +378,12 @@ def test_a_free_list_that_leads_to_a_record_does_not_give_its_slot_away(table):
 
 def test_what_was_scribbled_into_a_page_of_nobody_is_gone_after_a_start(table):
     table.arena.put(table.slabs.pages_at + layout.PAGE_BYTES - 999, b"x" * 999)
-    table.close()
-    again = LocationTable.attach(table.arena.path)
+    table.arena.put_u32(table.slabs.table_at, 0xFFFF)  # whose it is
+    table.arena.put_u32(table.slabs.hint_at, 0xFFFF)  # where to look for one
+    again = restarted(table)
     assert again.arena.is_zero(again.slabs.pages_at, layout.PAGE_BYTES)
+    put(again, b"alice", b"record")
+    assert slot_of(again, b"alice") < again.slabs.pages_at + layout.PAGE_BYTES
     again.close()
 
 
@@ -353,6 +410,23 @@ def test_damage_costs_no_more_than_itself(tmp_path, broken, loaded):
     again.close()
 
 
+@pytest.mark.parametrize("word", [layout.STATE, layout.HASH, layout.PAYLOAD_LENGTH])
+def test_every_damaged_record_is_counted(table, word):
+    keys = [*colliding(table, 3), b"alice"]
+    for key in keys:
+        put(table, key, b"record")
+    for at in [slot_of(table, key) for key in keys[1:]]:
+        table.arena.put_u32(at + word, 0x7FFF_FFF0)
+    assert restarted(table).loaded[:3] == (1, 3, 3)
+
+
+def test_a_link_into_another_bucket_brings_no_record_there(table):
+    (key,) = colliding(table, 1)
+    put(table, key, b"record")
+    table.arena.put_u32(table.bucket_at(6), table.arena.u32(table.bucket_at(5)))
+    assert restarted(table).scan(0, 99) == ([(key, b"record")], 0)
+
+
 def test_records_that_are_found_again_do_not_make_up_for_others_that_are_lost(table):
     for key in [*colliding(table, 5), b"alice"]:
         put(table, key, b"record")
@@ -365,15 +439,16 @@ def test_of_a_record_and_the_one_before_it_only_one_is_found_again(tmp_path):
     """Its writer died before it gave the old slot back, and then the link to both was damaged."""
     path = tmp_path / "location"
     table = LocationTable.create(str(path), 64, seed=7)
-    put(table, b"alice", b"old")
-    bucket_at = table.bucket_at(table.hash_of(b"alice"))
-    old = table.slabs.follow(bucket_at)
-    put(table, b"alice", b"new")
+    alice, *others = colliding(table, 4)
+    put(table, alice, b"old")
+    bucket_at, old = table.bucket_at(5), slot_of(table, alice)
+    for key in (*others, alice):
+        put(table, key, b"new")
     table.arena.put_u32(old + layout.STATE, layout.LIVE)
     table.arena.put_u32(bucket_at, 0xFFFFFFF0)
     table.close()
     again = LocationTable.attach(str(path))
-    assert again.count == 1
+    assert again.count == 4
     assert examine(again).ok
     again.close()
 
@@ -394,11 +469,12 @@ def test_after_a_crash_a_check_finds_no_fault_in_counts(tmp_path):
 @pytest.mark.parametrize(("leads", "left"), [(32, b"old"), (0, None)])  # amidst a slot, to itself
 @pytest.mark.parametrize(
     "reads",
-    [LocationTable.read, LocationTable.expires_at, lambda table, _: table.due(0, 0, 1_000)[0]],
+    [LocationTable.read, LocationTable.expires_at, lambda table, _: table.due(0, 2_000, 9)[0]],
 )
-def test_a_link_that_breaks_while_the_table_is_in_use_is_cut(table, reads, leads, left):
+def test_a_link_that_breaks_while_the_table_is_in_use_is_cut(make_table, reads, leads, left):
     """And who follows the changes compares all that may have been behind it."""
-    keys = colliding(table, 3)
+    table = make_table(2_048)
+    keys = colliding(table, 3, 2_000)
     for key in keys:
         put(table, key, b"old")
     last = table.slabs.follow(table.bucket_at(table.hash_of(keys[0])))
@@ -416,17 +492,25 @@ def test_what_an_operator_reads_of_phones(table):
     for key, units in ((b"alice", 2), (b"bob", 1), (b"gone", layout.NOBODY)):
         put(table, key, b"record", units)
     assert table.gauges() == (2, 3)
-    report = examine(table)
+    report = examine(table)._replace(leaked=4)
     assert report.figures() == {
         "users": 2,
         "contacts": 3,
         "removed users": 1,
         "free": report.slots - 3,
-        "leaked": 0,
+        "leaked": 4,
         "slots": report.slots,
         "used bytes": table.used_bytes,
         "capacity": table.capacity,
     }
+
+
+def test_calls_are_counted_in_every_stripe(tmp_path):
+    table = DialogTable.create(str(tmp_path / "dialogs"), 64, seed=7)
+    for bucket in (0, 63):
+        assert table.commit(*colliding(table, 1, bucket), 0, b"calls", 0, 40_000 << 16 | 50_000)
+    assert table.gauges() == (100_000, 80_000)
+    table.close()
 
 
 def test_a_hundred_thousand_phones_cost_at_most_600_bytes_each(tmp_path):
@@ -451,3 +535,5 @@ def test_the_last_text_is_read():
     with pytest.raises(ShmError, match="at most"):
         page.write(bytes(28_657))
     assert page.read() == b"three"
+    page.arena.put_u32(2 * layout.HEADER_BYTES, 1 << 30)
+    assert page.read() == b"", "its length is damaged"

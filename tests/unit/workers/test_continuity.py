@@ -39,6 +39,10 @@ def test_what_an_earlier_version_has_written_counts(lasting):
     table = lasting(now=100.25)
     table.arena.put_u64(616, 301)
     assert whole_since(table) == 301_000
+    before = table.arena.copy(0, 4_096)
+    table.touch(400)
+    vouch(table, 500)
+    assert table.arena.copy(0, 4_096) == before, "nor does it delete rows after an undone upgrade"
 
 
 def test_a_power_cut_counts_once(lasting):
