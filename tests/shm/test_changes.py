@@ -28,9 +28,13 @@ def ring() -> ChangeRing:
 def test_a_note_of_our_own_is_passed_if_it_is_the_next():
     ring = ChangeRing.create()
     reader = ChangeReader(ring)
-    for key in (b"k", b"k" * 48, b"k" * 49, b"k" * 1_000):
+    for size, units in ((1, 1), (48, 1), (49, 2), (104, 2), (105, 3), (LONGEST_KEY, 18)):
+        key, other, ends = b"k" * size, ChangeReader(ring), ring.head + units
         assert reader.pass_own(key, ring.note(1, key))
-    assert reader.position == ring.head
+        assert [(change.key, change.ends) for change in other.take(9, 0)] == [(key, ends)]
+        assert reader.position == ring.noted == ends
+    ends = ring.note_stripe(1, 1_023)
+    assert [(change.stripe, change.ends) for change in reader.take(9, 0)] == [(1_023, ends)]
     ring.note(1, b"another's")
     ends = ring.note(1, b"k")
     assert not reader.pass_own(b"k", ends)
@@ -96,8 +100,9 @@ def test_a_key_too_long_for_a_note_makes_readers_compare_everything(ring):
     assert reader.overrun
     reader.resume()
     assert not reader.overrun
+    later = ChangeReader(ring)
     ring.note(TABLE, b"alice")
-    assert [change.key for change in reader.take(9, 0)] == [b"alice"]
+    assert everything(reader) == everything(later) == [change_of(TABLE, b"alice")]
 
 
 def test_a_damaged_note_is_not_believed(ring):
@@ -111,11 +116,14 @@ def test_a_damaged_note_is_not_believed(ring):
 
 def test_an_unpublished_claim_is_waited_for_then_skipped(ring):
     reader = ChangeReader(ring)
-    assert killed_at(2, lambda: ring.note(TABLE, b"dying"))
-    ring.note(TABLE, b"after")
-    assert everything(reader, 0) == []
-    assert everything(reader, PATIENCE_MS - 1) == []
-    assert everything(reader, PATIENCE_MS) == [change_of(TABLE, b"after")]
+    for now in (0, 1_000, 2_000):  # each has its own patience
+        assert killed_at(2, lambda: ring.note(TABLE, b"dying"))
+        ring.note(TABLE, b"after")
+        assert everything(reader, now) == everything(reader, now + PATIENCE_MS - 1) == []
+        if now == 1_000:
+            reader.resume()
+        else:
+            assert everything(reader, now + PATIENCE_MS) == [change_of(TABLE, b"after")]
     assert not reader.overrun
 
 
@@ -203,12 +211,13 @@ def test_sleeping_readers_are_seen(ring):
     assert not ring.announce_sleep(0, reader.position)
     assert not ring.sleeps(0)
     ring.set_done(0, 77)
-    assert (ring.done(0), ring.done(1)) == (77, 0)
+    assert (ring.done(0), ring.done(1), ring.sleeps(1)) == (77, 0, False)
 
 
 def test_what_is_not_possible_is_refused(ring):
-    with pytest.raises(ShmError, match="power of two"):
-        ChangeRing.create(units=100)
+    for units in (100, 32):
+        with pytest.raises(ShmError, match="power of two"):
+            ChangeRing.create(units=units)
     with pytest.raises(ShmError, match="no reader 4"):
         ring.done(4)
     first = ring.head

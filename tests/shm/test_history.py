@@ -9,7 +9,7 @@ import pytest
 from proxy.dialog import refusers
 from proxy.errors import ShmError
 from proxy.shm.event_file import SMALLEST
-from proxy.shm.event_ring import bucket_of, stem
+from proxy.shm.event_ring import PREFIX, EventRing, bucket_of, stem
 from proxy.shm.history import Event, EventKind, History, Thread
 from tests.shm.shm_family import deaths
 
@@ -24,11 +24,13 @@ def call(number: int, who: bytes = ALICE, other: bytes = BOB, **more: object) ->
 
 
 def test_an_event_travels_whole():
-    event = call(
-        1, phrase=b"x" * 300, times=3, until_s=7, node=2, duration_ms=1 << 40, account=ALICE
-    )
+    texts = {"phrase": b"x" * 300, "account": b"a" * 300, "transferred_by": b"t" * 300}
+    event = call(1, times=3, until_s=7, node=2, duration_ms=1 << 40, **texts)
     came = Event.decode(event.encode() + b"of a later version")
-    assert came == event._replace(phrase=b"x" * 120, duration_ms=0xFFFF_FFFF)
+    cut = {name: text[:120] for name, text in texts.items()}
+    assert came == event._replace(duration_ms=0xFFFF_FFFF, **cut)
+    bare = Event(EventKind.NODE_LOST, NOON, b"", duration_ms=1_999)
+    assert (Event.decode(bare.encode()), bare.seconds) == (bare, 1)
     assert (came.caller, came.callee) == (b"sip:" + ALICE, b"sip:" + BOB)
     for size in range(len(event.encode())):
         with pytest.raises(ShmError):
@@ -49,15 +51,16 @@ def test_who_took_part_finds_it(text):
     history.add(call(2, b"4940@example.com", b"4950@example.com", source=b"192.0.2.1:5060"))
     assert history.find(text, 9) == [call(1)]
     assert history.find(b"4930111@elsewhere.example", 9) == []
+    assert history.find(b"4930111@example.co", 9) == []
     assert history.reaches_back_to() == NOON + 1_000
 
 
 def test_names_are_found_however_they_are_written():
     history = History.create(None, SMALLEST)
     phone = {"source": b"[2001:db8::7]:5060"}
-    event = call(1, who=b"Alice@example.com", other=b"+4930222@example.com", **phone)
+    event = call(1, who=b"AZ@example.com", other=b"+4930222@example.com", **phone)
     history.add(event)
-    names = (b"alice", b"ALICE", b"Alice@example.com", b"4930222", b"+4930222", b"2001:db8::7")
+    names = (b"az", b"aZ", b"AZ@example.com", b"4930222", b"+4930222", b"2001:db8::7")
     for name in names:
         assert history.find(name, 9) == [event]
         assert bucket_of(name) == bucket_of(stem(name))
@@ -67,7 +70,9 @@ def test_the_newest_displaces_the_oldest():
     history = History.create(None, SMALLEST + 5)  # a setting: any number will do
     random.seed(7)
     added = [
-        call(n, *(b"%d@x" % random.randrange(50) for _ in "ab"), phrase=b"x" * (n % 99))
+        call(n, *(b"%d@x" % random.randrange(50) for _ in "ab"), phrase=b"x" * (n % 99))._replace(
+            call_id=b"call-%d" % (n // 2)
+        )
         for n in range(9_000)
     ]
     for event in added:
@@ -77,9 +82,25 @@ def test_the_newest_displaces_the_oldest():
     assert 2_000 < len(kept) < 8_000
     assert list(history.events()) == kept
     for user in range(50):
-        name = b"%d" % user
-        wanted = [each for each in kept if name in (each.names[0], each.names[1])]
+        name = b"%d@x" % user
+        wanted = [each for each in kept if name in (each.who, each.other)]
         assert history.find(name, 9_000) == wanted[::-1]
+    assert history.find(b"call-4499", 9) == kept[:-3:-1]
+
+
+@pytest.mark.parametrize(("size", "kept"), [(0, 4), (1, 3)])
+def test_the_ring_holds_as_many_as_fit_whatever_stood_there_before(size, kept):
+    ring = EventRing.create(None, SMALLEST)
+    ring.append(b"\x08\0\0\0" * (ring.size // 4 - PREFIX // 4), 0, 0, 0, 0)
+    bodies = [bytes([number]) * (ring.size // 4 - PREFIX + 8 * size) for number in range(1, 6)]
+    for body in bodies:
+        ring.append(body, 0, 0, 0, 0)
+    found, position = [], ring.oldest()
+    while position:
+        found.append(ring.body(position)[0])
+        position = ring.after(position)
+    assert found == [*range(6 - kept, 6)]
+    assert ring.body(ring.oldest() - ring.size) == b"", "what stood there a round before"
 
 
 def test_a_repetition_counts_where_the_first_stands():
@@ -103,6 +124,9 @@ def test_a_number_is_found_by_its_last_digits():
     found = set(history.numbers(b"19876"))
     assert found == {b"4930019876@192.0.2.1", b"+119876@x"}
     assert set(history.numbers(b"77777")) == set()
+    short, long = b"77777@x", b"123456789077777@x"
+    history.add(call(20_000, short, long))
+    assert set(history.numbers(b"77777")) == {short, long}
 
 
 def test_so_is_one_that_lies_across_two_parts_of_the_file(monkeypatch):
@@ -162,6 +186,11 @@ def test_what_repeats_itself_is_the_same_in_all_that_matters():
     assert history.find(ALICE, 9) == [wrong._replace(times=6, until_s=2)]
     for other in ({"phrase": b"not now"}, {"refuser": b"limit x"}, {"code": 404}, {"other": BOB}):
         assert history.add(wrong._replace(at_ms=NOON + 3_000, **other))
+    assert history.add(wrong._replace(at_ms=NOON + 3_000, source=b"192.0.2.1:5060"))
+    assert history.add(wrong._replace(at_ms=NOON + 3_000, kind=EventKind.CALL))
+    for code in range(500, 510):
+        assert history.add(wrong._replace(code=code))
+    assert not history.add(wrong), "at the same moment, and after sixteen others"
     assert history.add(wrong._replace(at_ms=NOON - 5_000)), "by a clock that is behind"
     answered = call(1)
     assert history.add(answered)
@@ -176,6 +205,7 @@ def test_one_name_in_two_domains_is_two_phones():
         busy = call(len(history.find(ALICE, 9)), other=b"200@" + domain, code=486)
         assert [history.add(phone), history.add(busy)] == [True, True]
         assert history.find(phone.who, 9) + history.find(busy.other, 9) == [phone, busy]
+        assert [*history.of_phone(phone.who)] == [phone]
 
 
 def test_a_repetition_that_is_told_late_leaves_the_last_time_alone():
@@ -222,6 +252,7 @@ def test_what_is_known_is_not_added_again():
     assert [history.add(call(1)), history.add(call(1)), history.add(call(2))] == [1, 0, 1]
     assert history.find(ALICE, 9) == [call(2), call(1)], "nor counted"
     assert history.add(call(2, call_id=b"another@x")), "two calls at the same moment"
+    assert history.add(call(2, other=b"carol@x")), "and one that has gone to two"
 
 
 def test_what_is_too_old_goes():
@@ -234,7 +265,8 @@ def test_what_is_too_old_goes():
     assert history.find(ALICE, 99) == [call(n) for n in range(9, 3, -1)]
     history.forget(NOON + 99_000, 99)
     assert history.find(ALICE, 99) == []
-    assert ALICE not in history.ring.arena.copy(0, history.file_bytes), "nor is it in the file"
+    left = history.ring.arena.copy(history.ring.at(0), 9_999)
+    assert (ALICE in left, b"@x" in left) == (False, False), "nor is it in the file"
     assert history.reaches_back_to() == 0
     history.add(call(11))
     assert history.find(ALICE, 99) == [call(11)]
@@ -246,6 +278,7 @@ def test_what_has_just_repeated_itself_stays():
     history.add(wrong), history.add(wrong._replace(at_ms=NOON + 3_600_000))
     history.forget(NOON + 3_600_000, 9)
     assert [event.last_ms for event in history.find(ALICE, 9)] == [NOON + 3_600_000]
+    assert history.reaches_back_to() == NOON
     history.forget(NOON + 3_600_001, 9)
     assert history.find(ALICE, 9) == []
 
@@ -262,6 +295,7 @@ def test_a_writer_may_die_at_any_store(tmp_path):
         assert found[: len(known)] == known
         assert len(found) - len(known) < 2
         known = found
+        assert [*history.events()] == found
         for name in (BOB, b"203.0.113.8"):
             assert history.find(name, 999)[::-1] == found
         history.close()

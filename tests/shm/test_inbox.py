@@ -128,20 +128,20 @@ def test_who_dies_on_the_way_to_the_beginning_leaves_a_sound_ring(dies):
 
 def test_a_ring_scribbled_over_is_emptied_and_counted():
     inbox = Inbox.create(size=4096)
-    for word in (7, 0, 12, 1 << 20, 8):
+    for word in (7, 0, 12, 1 << 20, 8, 36):
         inbox.push(1, b"a", 1, b"x")
         tail = inbox.arena.u64(4096 + 64)
         inbox.arena.put_u32(8192 + tail % 4096, word)
         inbox.pop(10)
         assert inbox.empty
-    assert inbox.damaged == 5
+    assert inbox.damaged == 6
     assert inbox.push(1, b"a", 1, b"x") == QUEUED
     assert len(inbox.pop(10)) == 1
 
 
 def test_who_is_being_woken_need_not_be_woken_again():
     inbox = Inbox.create(size=4096)
-    assert inbox.sleep() == 0
+    assert (inbox.sleep(), inbox.arena.lock_wait_ns) == (0, rings.SHORT_WAIT_NS)
     assert inbox.announce_sleep()
     dead = inbox.sleep()
     assert inbox.announce_sleep(), "as its successor does"
@@ -152,6 +152,7 @@ def test_who_is_being_woken_need_not_be_woken_again():
     assert inbox.sleep() == 0
     assert inbox.push(1, b"a", 2, b"x") == QUEUED  # its owner will find both
     inbox.awake()
+    assert (inbox.announce_sleep(), inbox.sleep()) == (False, 0)
     inbox.pop(2)
     assert inbox.announce_sleep()
     assert inbox.sleep() not in (0, dead, first)

@@ -7,6 +7,7 @@ import os
 import pytest
 
 from proxy.shm.event_file import SMALLEST
+from proxy.shm.event_ring import bucket_of
 from proxy.shm.outbox import Outbox
 from tests.shm.shm_family import deaths
 
@@ -21,8 +22,9 @@ def numbers(outbox: Outbox, most: int = 100_000) -> list[int]:
 
 def test_events_wait_in_their_order_until_they_are_accepted():
     outbox = Outbox.create(None, SMALLEST)
-    assert [add(outbox, each) for each in (7, 8, 7, 9)] == [True, True, False, True]
-    assert [(event.number, int(event.id, 16)) for event in outbox.waiting(2)] == [(1, 7), (2, 8)]
+    assert [add(outbox, each) for each in (55, 68, 55, 9)] == [True, True, False, True]
+    assert bucket_of(b"%032x" % 55) == bucket_of(b"%032x" % 68)
+    assert [(event.number, int(event.id, 16)) for event in outbox.waiting(2)] == [(1, 55), (2, 68)]
     outbox.accepted = 2
     assert numbers(outbox) == [3]
     outbox.accepted = 3
@@ -44,6 +46,7 @@ def test_what_nobody_fetches_takes_no_more_than_the_file(tmp_path):
     kept = numbers(reader)
     assert kept == list(range(9_001 - len(kept), 9_001))
     assert 2_000 < len(kept) < 8_000
+    assert kept == numbers(writer), "the reader's place has been overwritten"
     assert os.stat(path).st_size == SMALLEST
     larger = Outbox.create(None, 2 * SMALLEST)
     larger.take_over(writer)
