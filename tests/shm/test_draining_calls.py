@@ -54,6 +54,8 @@ def test_many_and_then_none():
 
 def test_a_full_set_refuses_and_still_finds_an_end():
     kept = DrainingCalls.create()
+    assert [kept.add(1), kept.has(1), kept.remove(1), kept.has(1)] == [True, True, None, False]
+    kept.clear()
     added = sum(kept.add(call) for call in range(10, 10 + SLOTS))
     assert added == MOST
     assert kept.has(10)

@@ -8,23 +8,26 @@ SENDER = b"203.0.113.9"
 
 
 def test_a_connection_from_its_beginning_to_its_end():
-    table = FlowTable.create(0, 0xFFFF_FFFF)
-    flows = Flows([table])
+    table, slot = FlowTable.create(1, 0xFFFF_FFFF), 1 << 16
+    flows = Flows([FlowTable.create(0, 0), table])
     table.begin()
-    number = table.open(5, 2, 3, True, 1_000, SENDER)
+    number = table.open(slot, 2, 3, True, 1_000, SENDER)
     assert (number & 0xFFFF_FFFF, table.is_open(0)) == (1, False), "0 is none"
     assert table.flows() == [Flow(number, 1_000, False, 2, 3, True, SENDER)]
     flows.bind(number)
     assert table.flows() == [Flow(number, 1_000, True, 2, 3, True, SENDER)]
-    table.end(5)
+    table.end(slot)
     assert (flows.is_open(number), flows.takes_answers(number), table.flows()) == (False, True, [])
-    table.close(5)
+    table.close(slot)
     assert not flows.takes_answers(number)
-    following = table.open(5, 2, 3, False, 2_000, SENDER)
-    flows.bind(following)
-    flows.bind(number)
-    assert table.flows() == [Flow(following, 2_000, True, 2, 3, False, SENDER)]
-    table.end(5)
+    following = table.open(slot, 2, 3, False, 2_000, SENDER)
+    first = Flow(table.open(0, 1, 2, False, 3_000, b"x"), 3_000, False, 1, 2, False, b"x")
+    for is_bound in (False, True):
+        flows.bind(following if is_bound else 0)
+        flows.bind(number)
+        assert table.is_bound(following) == is_bound
+        assert table.flows() == [first, Flow(following, 2_000, is_bound, 2, 3, False, SENDER)]
+    table.end(slot)
     assert [flows.takes_answers(each) for each in (number, following)] == [False, True]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from proxy.errors import LockTimeout, ShmError
@@ -57,6 +57,8 @@ def test_late_ones_are_accepted_within_the_window():
 
 
 @given(st.lists(st.integers(1, 200), max_size=60))
+@example([1, 2, 65, 1, 2])
+@example([1, 65, 1])
 def test_against_a_set(counts):
     table = fresh()
     seen: set[int] = set()
@@ -94,7 +96,7 @@ def test_what_has_expired_makes_room_without_a_word():
     for number in range(PLACES):
         for nc in (1, 2, 3):
             table.use(number + 1, NOW_MS, nc, nc, NOW)
-    later = NOW + LIFETIME_MS // 1000 + 1
+    later = NOW + LIFETIME_MS // 1000
     for nc in (3, 2, 1):  # what the one before was used for says nothing of it
         assert table.use(99, later * 1000, nc, nc, later) == ACCEPTED
     assert table.evicted == 0

@@ -282,6 +282,7 @@ def test_a_pipe_that_is_declared_again_has_what_was_said_last():
     for limit, algorithm in ((5, SBT), (7, RED)):
         assert pipe_view.declare(pipes, b"p", limit, algorithm, START)
         assert pipe_view.listing(pipes, START) == [(b"p", algorithm, limit, 0, 0, True)]
+        assert pipe_view.listing(pipes, START, TAILDROP) == []
 
 
 def test_a_window_is_shown_slot_by_slot():
@@ -297,9 +298,11 @@ def test_a_window_is_shown_slot_by_slot():
 def test_impossible_tables_are_refused():
     with pytest.raises(ShmError):
         make(capacity=0)
-    with pytest.raises(ShmError):
-        make(timing=Timing(window_size=1_000, slot_period=1))
-    assert bounds.PIPE_SLOTS < 1_000
+    for slots in (1, bounds.PIPE_SLOTS):
+        make(timing=Timing(window_size=slots, slot_period=1))
+    for timing in (Timing(1, 0, 1), Timing(1, bounds.PIPE_SLOTS + 1, 1), Timing(0)):
+        with pytest.raises(ShmError):
+            make(timing=timing)
 
 
 def test_reset():
@@ -314,8 +317,8 @@ def test_reset():
 
 def test_gains_are_kept_signed_and_broken():
     pipes = make()
-    pipe_view.set_gains(pipes, Gains(-25.5, 0.000001, 3.0))
-    assert pipe_view.gains(pipes) == Gains(-25.5, 0.000001, 3.0)
+    pipe_view.set_gains(pipes, Gains(-25.5, 0.000001, 4.1))
+    assert pipe_view.gains(pipes) == Gains(-25.5, 0.000001, 4.1)
 
 
 def test_algorithms_have_names():
@@ -379,12 +382,12 @@ def test_a_pipe_that_only_other_nodes_use_stays():
 def test_eight_nodes_and_no_more_until_one_is_silent():
     pipes = make()
     for node in range(2, 10):
-        assert accept(pipes, node, 1, START + node * 100)
+        assert accept(pipes, node, 1, START + node * 100, incarnation=5)
     assert not accept(pipes, 99, 1, START + 1_000)
-    assert accept(pipes, 99, 1, START + 10_400)  # node 2 has been silent for too long
+    assert accept(pipes, 99, 1 << 32, START + 10_400)  # node 2 has been silent for too long
     dump = pipe_view.dump(pipes, b"p", START + 10_400)
     assert dump is not None
-    assert set(dump.remote) == {4, 5, 6, 7, 8, 9, 99}
+    assert dump.remote == dict.fromkeys(range(4, 10), 1) | {99: 0xFFFF_FFFF}
 
 
 def test_own_counts_are_absolute_and_of_this_node_alone():

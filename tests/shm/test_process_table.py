@@ -9,7 +9,7 @@ from proxy.errors import ShmError
 from proxy.limits.bounds import CLUSTER_TAGS, CLUSTERS
 from proxy.shm.arena import Arena
 from proxy.shm.cluster_page import ClusterPage
-from proxy.shm.gateway_table import GatewayTable
+from proxy.shm.gateway_table import REGISTERED_AS, TRIED, GatewayTable
 from proxy.shm.named_words import NamedWords
 from proxy.shm.process_table import ProcessRow, ProcessTable
 from proxy.shm.shards import Shards
@@ -155,6 +155,21 @@ def test_the_gateway_that_nobody_has_asked_for_longest_gives_up_its_row():
         assert [table.claim(name, 9) for name in (b"new", b"newer")] == rows[:2]
 
 
+def test_whoever_dies_while_a_row_changes_hands_leaves_it_to_the_next_as_new():
+    for kill in deaths(4):
+        table = GatewayTable.create(None, 1)
+        table.claim(b"old", 1), table.add_code(0, 503), table.put_time(0, REGISTERED_AS, 7)
+        kill(table.claim, b"new", 9)
+        assert [table.claim(b"new", 9), table.claim(b"new", 9)] == [0, 0]
+        assert (table.name_of(0), table.codes(0), table.time(0, REGISTERED_AS)) == (b"new", {}, 0)
+        assert table.claim(b"newer", 10) == 0
+    table.give_reason(0, b"r" * 99)
+    assert (table.reason(0), table.count(0, TRIED)) == (b"r" * 48, 0)
+    for wrong, words in ((lambda: table.claim(b"", 99), "1 to"), (lambda: table.get(1, 0), "row")):
+        with pytest.raises(ShmError, match=words):
+            wrong()
+
+
 def test_slots_in_a_file_come_back(tmp_path):
     path = str(tmp_path / "slots")
     slots = ProcessTable.create(path, 2, 9, boot_id=b"boot")
@@ -233,7 +248,7 @@ def test_what_is_old():
 def test_each_cluster_is_synced_by_itself():
     page = ClusterPage.create(None, 1, clusters=(1, 65_535))
     page.set_synced(65_535, True)
-    assert page.is_synced(65_535)
+    assert ClusterPage.over(page.arena, 1, (), (1, 65_535)).is_synced(65_535)
     assert not page.is_synced(1)
     assert not page.is_synced(9)
     page.set_synced(65_535, False)

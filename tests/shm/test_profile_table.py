@@ -254,6 +254,14 @@ def test_only_what_has_changed_is_told():
     assert counts.changed() == {b"p\0a": 0, alike: 1}, "as many, but somebody else's"
 
 
+def test_every_place_of_a_group_is_told():
+    table, keys = ProfileTable.create(None, 16, 256), [b"p\0%d" % n for n in range(4_000)]
+    by_place = {table.hash_of(key) % table.groups: key for key in keys}
+    for place in (0, table.groups - 1):
+        assert table.join(by_place[place], numbered(place), 1, 0, BEGAN)
+    assert GroupCounts(table).changed() == {by_place[0]: 1, by_place[table.groups - 1]: 1}
+
+
 def test_whatever_happens_the_news_add_up():
     rng = random.Random(5)
     table = ProfileTable.create(None, 256, 1_024, seed=1)

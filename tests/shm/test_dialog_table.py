@@ -1,0 +1,39 @@
+"""The numbers of calls, which OpenSIPS has to take for its own, and their lists of values."""
+
+from __future__ import annotations
+
+import struct
+
+import pytest
+
+from proxy.errors import CorruptRecord
+from proxy.shm.dialog_table import DialogTable
+from proxy.shm.named_values import listed, pairs
+from proxy.shm.opensips_hash import opensips_hash, shared_did
+
+
+def test_no_two_calls_get_one_number_and_each_is_sorted_as_opensips_does(tmp_path):
+    """Two nodes count alike, in series of their own; a row has 31 bits for that."""
+    table = DialogTable.create(str(tmp_path / "dialogs"), 64)
+    dids = [
+        struct.pack("<Q", count) + series.to_bytes(6, "big") + b"zz"
+        for count in range(99)
+        for series in (1, 2, 1 << 40)
+    ]
+    assert table.for_opensips(dids[0], b"c1@x") == shared_did(dids[0], 7) == dids[0], "as 0.1.0"
+    table.set_hash_size(4_096)
+    made = [table.for_opensips(did, b"c1@x") for did in dids]
+    numbers, entries = zip(*map(struct.Struct("<II").unpack_from, made), strict=True)
+    assert (len({*numbers}), max(numbers) >> 31) == (len(dids), 0)
+    assert {*entries} == {1 << 31 | opensips_hash(b"c1@x") % 4_096}
+    assert [each[8:] for each in made] == [did[8:] for did in dids]
+    assert shared_did(made[0], 0xFFFF_FFFF) == b"\xff\xff\xff\x7f" + made[0][4:]
+    table.close()
+
+
+def test_a_list_takes_no_more_than_its_lengths_can_say():
+    longest = [(b"n" * 255, b"v" * 65_535)]
+    assert pairs(listed(longest)) == longest
+    for pair in ((b"n" * 256, b""), (b"n", b"v" * 65_536)):
+        with pytest.raises(CorruptRecord, match="more than 255"):
+            listed([pair])
