@@ -15,6 +15,7 @@ from proxy.limits.rates import estimate, is_among
 from proxy.shm import layout, pipe_layout
 from proxy.shm.arena import Arena, fold
 from proxy.shm.pipe_layout import Timing
+from proxy.shm.pipe_tags import PipeTags
 
 REFUSED = 0
 ADMITTED = 1
@@ -355,15 +356,9 @@ class Pipes:
         length = self.arena.u32(at + _NAME_LENGTH)
         name = self.arena.copy(at + _NAME, min(length, _NAME_BYTES))
         index = self._tag(name)
-        mask = self.tags - 1
         if index >= 0:
             self.arena.put_u64(_TAGS + 8 * index, _GONE)
-            while (  # a search ends at a tag that was never used: let it end early
-                self.arena.u64(_TAGS + 8 * index) & _LOW == _GONE
-                and self.arena.u64(_TAGS + 8 * ((index + 1) & mask)) == 0
-            ):
-                self.arena.put_u64(_TAGS + 8 * index, 0)
-                index = (index - 1) & mask
+            PipeTags(self.arena, self.tags, self.entries_at, self.stride, self.seed).tidy(index)
             self.arena.put_u32(_LIVE, max(self.arena.u32(_LIVE), 1) - 1)  # damage may say 0
         self.arena.put_u32(at, 0)
         return 0
