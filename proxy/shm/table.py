@@ -127,7 +127,7 @@ class Table(Chains):
                 continue
             key_length = len(key)
             length = self.arena.u32(at + _PAYLOAD_LENGTH)
-            if _HEADER + key_length + length > _PAGE:
+            if (at - self.slabs.pages_at) % _PAGE + _HEADER + key_length + length > _PAGE:
                 continue
             payload = self.arena.copy(at + _HEADER + key_length, length)
             self.seen = self._stamp(at)
@@ -271,6 +271,9 @@ class Table(Chains):
         self.acquire(hash32 & self.stripe_mask)
         try:
             at = self._find_locked(key, hash32)
+            if at != 0 and not self.sound(at, hash32 & self.bucket_mask):
+                self.repair(hash32 & self.stripe_mask)
+                at = self._find_locked(key, hash32)
             self.seen = self._stamp(at) if at else 0
             if at == 0:
                 return None

@@ -8,10 +8,11 @@ import random
 import pytest
 
 from proxy.errors import ShmError
+from proxy.shm import layout
 from proxy.shm.in_parts import in_parts
 from proxy.shm.location_table import LocationTable
 from proxy.shm.repair import check, examine, scavenge
-from tests.shm.shm_family import run
+from tests.shm.shm_family import colliding, run
 
 CASES = int(os.environ.get("SIPHERD_SHM_CORRUPTIONS", "500"))
 EXPECTED = {b"user%d@example.com" % n: b"record of %d " % n * (1 + n % 60) for n in range(300)}
@@ -146,3 +147,17 @@ def test_damage_at_run_time_is_met_without_a_crash(healthy, tmp_path):
 
     for first in range(0, 50, 10):
         assert run(lambda first=first: batch(first)) == 0, f"seeds from {first}"
+
+
+@pytest.mark.parametrize("length", [65_400, 100_000, 1 << 31])
+def test_a_record_whose_length_leads_out_of_its_page_is_cut_out_by_its_reader(table, length):
+    """Such a length is also seen where the slot has just gone to a record with a shorter key."""
+    keys = colliding(table, 2)
+    for key in keys:
+        assert table.commit(key, 0, b"payload", 1, 1)
+    second = table.slabs.follow(table.bucket_at(table.hash_of(keys[1])))
+    table.arena.put_u32(second + layout.PAYLOAD_LENGTH, length)
+    assert table.snapshot(keys[1]) == (None, 0)
+    assert table.commit(keys[1], 0, b"anew", 1, 1)
+    assert [*map(table.read, keys)] == [b"payload", b"anew"]
+    assert examine(table).ok
