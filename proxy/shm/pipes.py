@@ -35,6 +35,7 @@ _TRIES = 10_000  # of a compare-and-swap: each failure is a success of somebody 
 _STALE_MS = 5_000  # a sample of load or queues older than this says nothing
 _USED_MS = 1_000  # how exactly the last use of a pipe is known
 _REMOTE_TENTHS = 100  # how long another node's count counts without being told again
+_SECOND_STEP_MS = 200  # a second moves on in steps no longer than this, whatever a window does
 _RECLAIM = 64  # entries looked at for one that may be given up
 _WAIT_NS = 500_000
 
@@ -132,7 +133,10 @@ class Pipes:
     def _check_slots(self, at: int, most: int, algorithm: int, now_ms: int) -> int:
         if self.recent(at, algorithm, now_ms) >= most:
             return REFUSED
-        epoch = (now_ms // self._slot_period) & _LOW
+        if algorithm == _SECOND:
+            epoch = (now_ms // min(self._slot_period, _SECOND_STEP_MS)) & _LOW
+        else:
+            epoch = (now_ms // self._slot_period) & _LOW
         own = at + _SLOTS + 8 * (epoch % self._ring)
         self._add(own, epoch)
         if self.recent(at, algorithm, now_ms) > most:
@@ -142,7 +146,7 @@ class Pipes:
 
     def _in_second(self, at: int, now_ms: int) -> int:
         """How many there were within a second from now, those of the oldest slot evenly spread."""
-        period = self._slot_period
+        period = min(self._slot_period, _SECOND_STEP_MS)
         slots = (999 + period) // period
         epoch = now_ms // period
         oldest = (epoch - slots) & _LOW

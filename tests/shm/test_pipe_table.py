@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from proxy.limits.algorithms import SBT
+import pytest
+
+from proxy.limits.algorithms import SBT, SECOND
 from proxy.shm import pipe_layout
 from proxy.shm.pipe_layout import Timing
 from proxy.shm.pipes import ADMITTED, REFUSED, Pipes
@@ -41,3 +43,14 @@ def test_a_table_in_which_an_earlier_version_has_used_all_tags_recovers():
     assert pipes.expire(START + 4_000_000) == 1
     assert {pipes.check(b"%d" % n, 1, SBT, START + 4_000_000) for n in range(1, 8)} == {REFUSED}
     assert unused_tags(pipes) >= 8
+
+
+@pytest.mark.parametrize("slot_period", [200, 400, 1_000, 15_000])
+def test_a_second_is_a_second_whatever_steps_a_window_moves_in(slot_period):
+    """A window of an hour needs steps of 15 s; calls per second of a gateway are not by those."""
+    pipes = make(timing=Timing(window_size=200 * slot_period, slot_period=slot_period))
+    passed = [
+        sum(pipes.check(b"p", 4, SECOND, 3_000_000 + ms) == ADMITTED for _ in range(9))
+        for ms in (0, 999, 1_100, 1_200, 2_099, 2_400)
+    ]
+    assert passed == [4, 0, 2, 2, 0, 4]
