@@ -15,9 +15,10 @@ import orjson
 import pytest
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.counts import PROFILE
+from proxy.cluster.counts import PIPE, PROFILE
 from proxy.cluster.frames import Frame, decode, encode
 from proxy.cluster.messages import FrameKind
+from proxy.dialog.profiles import GATEWAY
 from proxy.limits.algorithms import TAILDROP
 from proxy.limits.counters import CLUSTER_BAD_FRAMES
 from proxy.registrar import binding
@@ -25,11 +26,12 @@ from proxy.registrar.edit import Editor
 from proxy.shm.changes import READERS
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.profile_table import ProfileTable
-from proxy.shm.table_ids import LOCATION, READER_STORAGE
-from proxy.storage.kinds import Kind, StorageQuery, decode_question
+from proxy.shm.table_ids import LOCATION, READER_CLUSTER, READER_STORAGE
+from proxy.storage.kinds import Kind, Part, Status, StorageQuery, decode_question, encode_part
 from proxy.versions.hlc import HybridClock
 from tests.simulation.store import MemoryStore
 from tests.unit.cluster.test_talks import saying
+from tests.unit.workers.test_database_nodes import row
 from tests.unit.workers.test_location_mirror import phone
 from tests.unit.workers.test_tag_watch import VIP, Kernel
 from workers.child import Child
@@ -40,6 +42,7 @@ from workers.clusterer.process import ClustererProcess
 from workers.clusterer.saved_state import recall
 from workers.internal_messages import CLUSTERER, InternalMessage
 from workers.mailbox import Mailbox
+from workers.settings.cluster import MemberSettings
 from workers.settings.contents import COUNTS
 from workers.settings.registrar_rules import rules_of
 from workers.settings.sections import Config
@@ -383,10 +386,11 @@ def test_a_tag_outlives_a_clusterer_whose_nodes_are_in_the_database(world, child
 def test_a_reload_leaves_the_nodes_that_the_database_names_meanwhile(world, child):
     nodes_in_the_database(child, 2, 7)
     process = ClustererProcess(child)
+    with_cluster(child, peer_keys={2: "x" * 40})
     commit = child.prepare(child)
     process.attend(())
     commit()
-    assert [*process.clusters[CLUSTER].links] == [2]
+    assert ([*process.clusters[CLUSTER].links], process.topology.keys) == ([2], {2: "x" * 40})
 
 
 def test_profiles_that_are_switched_off_and_at_once_on_are_told_again(world, child):
@@ -402,6 +406,181 @@ def test_profiles_that_are_switched_off_and_at_once_on_are_told_again(world, chi
         arguments = {"cluster": CLUSTER, "capability": COUNTS[PROFILE], "status": status}
         child.clusterer.put(order_of("set_cap_status", **arguments))
         process.attend(())
-    world.now = 1_000
+    world.now, counts = 1_000, process.clusters[CLUSTER].counts
+    counts.hear(2, 1, 1, [(PROFILE, GATEWAY + b"\0north", 3)], world.now)
     process.attend(())
-    assert process.clusters[CLUSTER].counts.own == {(PROFILE, b"trunk\0a"): 1}
+    assert counts.own == {(PROFILE, b"trunk\0a"): 1}
+    sizes = [child.tables.profiles.size(GATEWAY + b"\0north", WALL // 1_000 + s) for s in (10, 12)]
+    assert sizes == [3, 0], "what node 2 has said holds for ten seconds"
+
+
+def test_an_operator_who_has_the_nodes_read_is_answered_when_they_are_there(world, child):
+    nodes_in_the_database(child)
+    process = ClustererProcess(child)
+    assert process.poll_timeout() == 0
+    child.clusterer.put(order_of("reload"))
+    process.attend(())
+    assert (process.orders.answers, process.poll_timeout()) == ({}, 0)
+    ((*_, asked),) = child.tables.questions.pop(9)
+    part = Part(decode_question(asked).number, Status.ANSWERED, False, [row(2), row(7)])
+    child.clusterer.put(bytes((InternalMessage.ANSWER,)) + encode_part(part))
+    process.attend(())
+    assert orjson.loads(child.tables.cluster_status.read())["answers"] == {"5": ""}
+    assert [each.node for each in process.topology.nodes] == [2, 7]
+
+
+def test_without_its_supervisor_it_tells_the_last_changes_and_ends(world, child, lines, tmp_path):
+    with_cluster(child, key_file=tmp_path / "none is needed")
+    process = ClustererProcess(child)
+    world.join(process.clusters[CLUSTER])
+    child.tables.slots.release(3)  # no worker is left
+    editor = Editor(child.tables.location, rules_of(child), HybridClock())
+
+    def die() -> None:
+        editor.add(b"a@example.com", phone(b"sip:a@h"), WALL // 1_000, WALL + world.now)
+        os.eventfd_write(child.parent_fd, 1)
+
+    world.steps += [(1_530, "a reload", lambda: os.eventfd_write(child.bell, 1))]
+    world.steps += [(1_531, "", int), (1_555, "the supervisor dies", die), (9_000, "", int)]
+    assert process.serve() == 0
+    said = world.said[-6:]
+    before, after = (int(each.split()[-2]) for each in said[:2])
+    assert after == before + 1, "a reload is seen to at once"
+    assert said[3:] == ["1565 node 7: DATA 1", "1566 node 2: ACK 1 whole", "1566 node 7: BYE idle"]
+    assert orjson.loads(child.tables.cluster_status.read())["at"] == WALL + 1_566
+
+
+# -- pacing, in two clusters ----------------------------------------------------------------------
+
+
+class Paced:
+    """A clusterer at second 1, whose two clusters want their next look when the test says."""
+
+    def __init__(self, world: World) -> None:
+        further = MemberSettings.model_validate({"id": 2, "peers": {2: "tcp://127.0.0.2"}})
+        with_cluster(world.child, further=(further,))
+        self.world, world.now = world, 1_000
+        self.process = ClustererProcess(world.child)
+        self.clusters = [*self.process.clusters.values()]
+        self.wanted = {CLUSTER: 9_000, 2: 9_000}
+        self.looks: list[int] = []
+        for number, cluster in self.process.clusters.items():
+            cluster.is_calm = True
+            cluster.due = lambda number=number: self.wanted[number]
+            cluster.tick = lambda now, _, due=cluster.due: self.looks.append(now) or due()
+        self.turn()
+
+    def turn(self, *ready: int, frames: int = 0) -> tuple[list[int], int]:
+        """When it has looked in one turn, and how long it sleeps then."""
+        self.looks, self.world.inbox = [], [ANSWER] * frames
+        self.process.attend(ready)
+        return self.looks[::2], self.process.poll_timeout()
+
+
+@pytest.fixture
+def paced(world: World, monkeypatch: pytest.MonkeyPatch) -> Paced:
+    made = Paced(world)
+    made.did = []
+    monkeypatch.setattr(module, "yield_cpu", lambda: made.did.append("yield"))
+    return made
+
+
+@pytest.mark.parametrize(
+    ("wanted", "pipes", "wait"),
+    [
+        ((1_300, 1_100), 0, 100),
+        ((1_100, 1_300), 0, 100),
+        ((9_000, 9_000), 0, 1_000),  # its sign of life is due
+        ((1_002, 9_000), 499, 2),
+        ((9_000, 9_000), 501, 1),  # more than it takes at a time
+        ((9_000, 1_000), 501, 0),
+    ],
+)
+def test_it_sleeps_until_the_first_cluster_wants_a_look(paced, wanted, pipes, wait):
+    paced.wanted = dict(zip(paced.wanted, wanted, strict=True))
+    paced.clusters[0].counts.hear(2, 1, 1, [(PIPE, b"%d" % n, 1) for n in range(pipes)], 1_000)
+    assert paced.turn(paced.process.wake_fd) == ([1_000], wait)
+    assert paced.process.ring.sleeps(READER_CLUSTER) == (wait > 1), "or workers need not wake it"
+
+
+@pytest.mark.parametrize("by_frames", [False, True])
+def test_in_a_rush_it_looks_once_a_millisecond_but_for_what_cannot_wait(paced, by_frames):
+    process = paced.process
+
+    def news() -> list[int]:
+        if not by_frames:
+            return paced.turn(process.wake_fd)[0]
+        paced.clusters[1].due = lambda: -1  # it has something to answer
+        return paced.turn(frames=1)[0]
+
+    assert [news() for _ in range(6)] == [[1_000]] * 4 + [[]] * 2
+    assert process.poll_timeout() == 1
+    process.wake()
+    assert news() == [1_000]
+    paced.world.now += 1
+    assert paced.turn()[0] == []
+    assert news() == [1_001]
+
+
+def test_a_change_that_one_cluster_has_not_read_waits_for_the_next_look_alone(paced):
+    process, waits = paced.process, []
+    process.ring.note(LOCATION, b"somebody")
+    for process.pacing.free_at in (990, 1_001):
+        process.due = 9_000
+        waits.append((process.poll_timeout(), process.due))
+        process.stores[0].take(9, 0, paced.clusters[0].replication.telling)
+    assert waits == [(0, 990), (1, 1_001)]
+
+
+def test_it_does_not_sleep_on_a_full_mailbox(paced):
+    for _ in range(module.MESSAGES + 1):
+        paced.process.mailbox.put(b"\xfe of a later version")
+    assert [paced.turn()[1] for _ in range(2)] == [0, 1_000]
+
+
+def test_what_became_due_while_it_took_frames_is_done_in_that_turn(paced, world):
+    mended: list[int] = []
+    world.mend = mended.append
+    world.receive = lambda *_: setattr(world, "now", 9_000) or []
+    assert (paced.turn()[0], mended) == ([9_000], [9_000])
+
+
+def test_a_tag_of_a_node_that_is_away_is_looked_at_five_times_a_second(paced, world):
+    """However many frames come."""
+    paced.clusters[0].tags.hear("vip", WALL << 16 | 2, 2, WALL)
+    waits = []
+    for world.now, frames in ((1_010, 1), (1_110, 1), (1_210, 0)):
+        waits.append(paced.turn(frames=frames)[1])
+    assert waits == [200, 100, 200]
+
+
+@pytest.mark.parametrize(
+    ("what", "used_ns", "is_waited_for", "wanted", "did"),
+    [
+        ("records", 2_000_000, False, 9_000, ["nap 20", "wait 0"]),
+        ("applied", 2_000_000, False, 9_000, ["nap 5", "wait 0"]),
+        ("records", 0, True, 9_000, ["wait 1000"]),  # another node waits for a snapshot
+        ("records", 0, True, 0, ["yield", "wait 0"]),
+        ("", 300_000, False, 0, ["yield", "wait 0"]),
+        ("", 299_999, False, 0, ["wait 0"]),
+    ],
+)
+def test_after_much_work_others_have_the_processor(
+    paced, world, what, used_ns, is_waited_for, wanted, did
+):
+    process = paced.process
+    process.due, module.time.thread_time_ns = wanted, lambda: used_ns
+    for cluster, waits in zip(paced.clusters, (False, is_waited_for), strict=True):
+        cluster.wire.tallies[what] = module.MANY // 2
+        cluster.comparison = SimpleNamespace(is_waited_for=waits)
+    world.poll = lambda ms, is_nap=False: paced.did.append(f"{'nap' if is_nap else 'wait'} {ms}")
+    process._sleep()
+    assert (paced.did, process.is_calm) == (did, not what)
+
+
+def test_so_they_have_between_frames(paced):
+    found = []
+    for paced.process.works, frames in ((False, 1), (False, 2), (True, 1)):
+        paced.did.clear(), paced.turn(frames=frames)
+        found.append(len(paced.did))
+    assert found == [0, 2, 1]

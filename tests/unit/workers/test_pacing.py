@@ -56,24 +56,6 @@ def test_many_looks_before_their_time_put_off_the_next_no_further():
     assert pacing.free_at == 5_000 + TICK_MS
 
 
-def test_what_comes_while_it_falls_asleep_waits_for_the_next_look_alone(monkeypatch):
-    monkeypatch.setattr("workers.clusterer.process.monotonic_ms", lambda: 5_000)
-    later, pacing = 5_300, Pacing()
-    process: Any = SimpleNamespace(
-        mailbox=SimpleNamespace(may_sleep=lambda: True),
-        pacing=pacing,
-        slack=0,
-        **dict.fromkeys(("due", "report_at", "tags_at"), later),
-    )
-    for is_asleep, pacing.free_at, wait in ((True, 0, 300), (False, 5_001, 1), (False, 4_990, 0)):
-        process.due = later
-        process._fall_asleep = lambda found=is_asleep: found
-        assert ClustererProcess.poll_timeout(process) == wait
-    assert process.due == pacing.free_at
-    process.stores = []
-    assert ClustererProcess._fall_asleep(process), "as long as the database names no nodes"
-
-
 @pytest.mark.parametrize("why", ["", "database", "bus", "history", "cluster", "log", "records"])
 def test_it_looks_often_at_what_cannot_wake_it(why):
     config = SimpleNamespace(cluster=SimpleNamespace(from_database=why == "database"))
@@ -90,7 +72,7 @@ def test_it_looks_often_at_what_cannot_wake_it(why):
     assert ClustererProcess.is_calm.fget(process) == (not why)
 
 
-@pytest.mark.parametrize(("waiting", "taken"), [(0, 0), (20, 20), (999, 32)])
+@pytest.mark.parametrize(("waiting", "taken"), [(0, 0), (8, 8), (20, 20), (999, 32)])
 def test_it_takes_frames_until_there_are_none_or_beats_are_due(waiting, taken, monkeypatch):
     """Eight of them take 5 ms."""
     frames, clock = iter([bytes(44)] * waiting), iter(range(1_005, 9_000, 5))
@@ -99,16 +81,6 @@ def test_it_takes_frames_until_there_are_none_or_beats_are_due(waiting, taken, m
     process: Any = SimpleNamespace(bus=bus, clusters={})
     came = ClustererProcess.take_frames(process, 1_000, ())
     assert (came, bus.tallies["bad_frames"]) == (taken > 0, taken)
-
-
-def test_it_does_not_nap_while_another_node_waits_for_a_snapshot():
-    comparison = SimpleNamespace(is_waited_for=False)
-    cluster = SimpleNamespace(wire=SimpleNamespace(tallies=Counter()), comparison=comparison)
-    pacing = SimpleNamespace(nap=lambda *_: 9, was_long=False)
-    process: Any = SimpleNamespace(clusters={1: cluster}, pacing=pacing)
-    for comparison.is_waited_for, nap in ((False, 9), (True, 0)):
-        assert ClustererProcess._nap(process) == nap
-        assert process.works == comparison.is_waited_for
 
 
 def test_it_naps_after_a_turn_with_much_to_do():
