@@ -13,7 +13,7 @@ from proxy.registrar.commit import commit_bindings
 from proxy.shm.changes import READERS, ChangeRing
 from proxy.shm.cluster_page import ClusterPage
 from proxy.shm.row_page import RowPage
-from proxy.shm.table_ids import DIALOGS, LOCATION
+from proxy.shm.table_ids import DIALOGS, LOCATION, READER_NOTIFIER, SCRIPTS
 from proxy.sip.message import parse
 from proxy.sip.scanner import hash_call_id
 from proxy.subscriptions.notice import Notice
@@ -98,9 +98,10 @@ def test_it_rests_until_somebody_watches(office):
     assert os.eventfd_read(bell) == 1, "a change ends its sleep"
     os.close(bell), office.told(0.1)
     assert office.wait_ms == TURN_MS, "and more may follow"
-    office.watch()
+    office.told(0.1), office.watch()
     (dark,) = office.shown()
     assert office.wait_ms == TURN_MS
+    assert not office.child.tables.changes.sleeps(READER_NOTIFIER), "nobody has to wake it"
     assert b"confirmed" not in dark
     office.ring()
     (lit,) = office.shown()
@@ -121,7 +122,9 @@ def test_what_a_dead_process_may_not_have_told_is_told_again(office):
     office.child.tables.slots.release(3)
     (lit,) = office.shown()
     assert b"confirmed" in lit
-    assert office.shown() == []
+    assert InternalMessage.NOTIFY not in office.told(70)
+    office.child.tables.slots.release(0)
+    assert InternalMessage.NOTIFY not in office.told(61), "that has arrived long ago"
 
 
 def test_a_new_worker_hears_who_has_too_many_lamps(office):
@@ -158,6 +161,8 @@ def test_a_call_that_has_gone_lights_no_lamp(office, how):
 def test_a_notifier_that_begins_anew_looks_first_at_who_is_in_a_call(office):
     office.watch(), office.told(70)
     office.ring()
+    for number in range(2, 30):
+        office.tracker.create(parse(invite(number).data.replace(BOB, b"eve@example.com")), b"s:1")
     office.start()
     assert b"confirmed" in office.shown()[-1]
 
@@ -168,6 +173,14 @@ def test_it_gives_signs_of_life_while_it_reads_many_calls(office, pauses, monkey
         office.tracker.create(invite(number), b"s:1")
     office.watch(), office.told(0.1)
     assert len(pauses) > 20
+    for table, reads in ((SCRIPTS, 0), (DIALOGS, 1)):  # whose writer has died, twice
+        pauses.clear()
+        for _ in range(2):
+            office.child.tables.changes.note_stripe(table, 0)
+        office.told(0.1)
+        assert bool(pauses) == reads
+        pauses.clear(), office.told(0.1)
+        assert not pauses, "once is enough"
 
 
 def test_a_record_that_somebody_holds_is_seen_to_a_minute_later(office):
@@ -179,7 +192,7 @@ def test_a_record_that_somebody_holds_is_seen_to_a_minute_later(office):
     assert (table.count, counters.total(LOCK_TIMEOUTS)) == (1, 1)
     table.arena.unlock(table.stripe_at(table.hash_of(BOB)))
     office.told(61)
-    assert table.count == 0
+    assert (table.count, office.wait_ms) == (0, REST_MS)
 
 
 def test_callers_are_shown_from_the_reload_on_that_wants_it(office):
@@ -242,6 +255,8 @@ def test_who_does_not_act_tells_nobody_until_it_does(child):
     assert len(office.told(61)[InternalMessage.NOTIFY]) == 1, "also of what was told long ago"
     page.set_horizon(77, 88, 5)
     assert office.lamps._horizon(99) == (7, 99, 0, 77), "what has run out goes at once"
+    office.subscriptions.tag = b""
+    assert office.lamps._horizon(99) == (7, 99, 5, 77), "but not another node's"
 
 
 @pytest.mark.parametrize("takes_over", [False, True])

@@ -42,7 +42,7 @@ def play(child: Any) -> Play:
 
     pushes = []
 
-    async def serve(request: web.Request) -> web.Response:
+    async def serve(request: web.Request) -> web.StreamResponse:
         if request.path == "/away":
             raise web.HTTPFound("/5")
         if request.path == "/plain":
@@ -50,6 +50,13 @@ def play(child: Any) -> Play:
             status = 200 if said == ("sipherd", "identity") else 400
             packed = gzip.compress(bytes(999))
             return web.Response(status=status, body=packed, headers={"Content-Encoding": "gzip"})
+        if request.path == "/pieces":
+            await (answer := web.StreamResponse()).prepare(request)
+            for _ in range(2):
+                await answer.write(bytes(151))
+                for _ in range(9):  # turns of the loop, in which it is read
+                    await asyncio.sleep(0)
+            return answer
         if request.path == "/posted":
             is_ours = (request.method, request.content_type) == ("POST", "text/x")
             return web.Response(status=201 if is_ours else 400)
@@ -138,9 +145,11 @@ def test_it_lives_unpacks_nothing_and_ends_without_waiting_for_a_web_server(play
         assert asker.session.connector.limit == 2 + 3, "no look-up waits for a push"
         asker.session.cookie_jar.update_cookies({"session": "of another call"})
         assert not len(asker.session.cookie_jar)
+        assert asyncio.get_running_loop().remove_reader(asker.mailbox.eventfd), "workers wake it"
         asker.tasks.add(endless := asyncio.create_task(asyncio.Event().wait()))
+        asker.pushes.add(push := asyncio.create_task(asyncio.Event().wait()))
         os.eventfd_write(stop, 1)
-        assert (await serving, endless.cancelled()) == (0, True)
+        assert (await serving, endless.cancelled(), push.cancelled()) == (0, True, True)
         os.close(stop)
 
     assert play(ask) == [(1, 200, ANSWERED)]
@@ -168,6 +177,7 @@ def test_what_a_worker_hears_of_a_question(play, lines):
     questions = {
         ("300", None): (200, ANSWERED),  # bytes, as many as the settings allow
         ("301", None): (0, TOO_LARGE),
+        ("pieces", None): (0, TOO_LARGE),
         ("away", None): (302, ANSWERED),
         ("posted", b""): (201, ANSWERED),
         ("posted", b"x"): (201, ANSWERED),
@@ -180,9 +190,12 @@ def test_what_a_worker_hears_of_a_question(play, lines):
             where = "http://[" if path == "[" else f"{url}{path}"
             question = HttpQuestion(number, 1, 30_000, where, "text/x", body)
             await asker.ask(question, asker.session)
+        odd = HttpQuestion(9, 1, 30_000, f"{url}posted?password=secret", "text/x\r\nA: b", b"x")
+        await asker.ask(odd, asker.session)
 
-    assert [said[1:] for said in play(ask)] == list(questions.values())
-    assert sum("look-up failed" in line for line in lines) == 1
+    assert [said[1:] for said in play(ask)] == [*questions.values(), (0, UNREACHABLE)]
+    assert sum("look-up failed" in line for line in lines) == 2
+    assert "look-up failed host=127.0.0.1 error=ValueError" in lines[-1]
 
 
 def test_what_comes_of_a_push(play):
@@ -205,10 +218,10 @@ def test_each_service_that_fails_is_named_once_a_minute(play, lines):
         for provider, status, later_s in (
             ("fcm", 410, 0.0),  # an old token
             ("apns", 405, 0.0),  # one that is for calls alone
-            ("fcm", 200, 0.0),
+            ("fcm", 204, 0.0),
             ("fcm", 500, 0.0),
             ("fcm", 500, ALARM_S - 20),
-            ("apns", 403, 0.0),
+            ("apns", 300, 0.0),
             ("fcm", 500, 20.0),
         ):
             silent = asker.silent_until
@@ -219,4 +232,4 @@ def test_each_service_that_fails_is_named_once_a_minute(play, lines):
 
     play(ask)
     assert told == [0, 0, 0, 1, 1, 2, 3]
-    assert any("push failed service=apns code=403 reason=" in line for line in lines)
+    assert any("push failed service=apns code=300 reason=" in line for line in lines)

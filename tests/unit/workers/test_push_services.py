@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import socket
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from struct import pack
 from urllib.parse import parse_qs
 
 import jwt
@@ -18,6 +20,7 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import DataReceived, RequestReceived, StreamEnded
 
+from proxy.routing.questions.http_lookup import PUSH_URL, HttpQuestion
 from workers.lookups.process import Asker
 from workers.lookups.push_services import HOSTS, LIFE_S, Login, PushServices
 from workers.mailbox import Mailbox
@@ -39,6 +42,7 @@ class FakeService:
         self.connections: list[asyncio.Task[None]] = []
         self.says: Callable[[dict[str, str]], tuple[int, bytes] | None] = lambda head: None
         self.closes_at = 0  # the number of a request that finds its connection closed
+        self.resets = False
 
     def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.connections.append(asyncio.create_task(self.serve(reader, writer)))
@@ -65,6 +69,8 @@ class FakeService:
                     head = heads[event.stream_id]
                     self.asked.append((head, bodies[event.stream_id]))
                     if len(self.asked) == self.closes_at:
+                        linger = socket.SOL_SOCKET, socket.SO_LINGER, pack("ii", self.resets, 0)
+                        writer.get_extra_info("socket").setsockopt(*linger)
                         writer.close()
                         await writer.wait_closed()
                         return
@@ -135,10 +141,12 @@ def test_a_call_by_apple(play, keys):
     play(ask)
 
 
-def test_what_apple_is_not_told(play):
+def test_what_apple_is_not_told(child, play):
     async def ask(services, fake):
         assert await services.send({**APPLE, "event": "cancel"}) == 200
-        assert await services.send({**APPLE, "event": "message"}) == 405
+        asker, text = Asker(child, Mailbox.open(4_096)), json.dumps({**APPLE, "event": "message"})
+        asker.services = services
+        assert await asker.push(HttpQuestion(1, 1, 9, PUSH_URL, "", text.encode()), None) == 405
         assert fake.asked == []
         unknown = {**APPLE, "param": "TEAM123456.org.example.phone", "caller": "", "name": ""}
         assert await services.send(unknown) == 200
@@ -199,6 +207,8 @@ def test_a_login_that_is_refused_is_made_anew(play, push, refusal):
         pushes = asyncio.gather(*(services.send(push) for _ in range(5)))
         assert await pushes == [200] * 5
         assert len({head.get("authorization", "") for head, _ in fake.asked} - {""}) == 2
+        refused.add(fake.asked[-1][0]["authorization"])
+        assert await services.send(push) == 200, "one that has worked is replaced at once"
 
     play(ask)
 
@@ -224,6 +234,7 @@ def test_a_login_lives_as_long_as_apple_wants_it():
     for minutes, is_new in ((20, False), (59, True), (-60, True)):
         login.token, login.made_at = "old", time.time() - 60 * minutes
         assert (asyncio.run(login.get()) != "old") == is_new
+    assert login.pause_s == 0, "none was refused"
 
 
 def test_the_team_may_stand_in_the_settings(tmp_path, keys):
@@ -270,6 +281,7 @@ def test_no_storm_of_logins_where_each_is_refused(play):
         services.team = "TEAM123456"
         assert [await services.send(APPLE) for _ in range(20)] == [403] * 20
         assert len({head["authorization"] for head, _ in fake.asked}) <= 4
+        assert len(fake.asked) < 20 + 4, "a push is sent again with a new one only"
 
     play(ask)
 
@@ -291,10 +303,11 @@ def test_an_app_of_another_maker_is_no_business_of_our_key(play):
     play(ask)
 
 
-def test_a_push_is_sent_again_when_its_connection_has_just_been_closed(play):
+@pytest.mark.parametrize("is_reset", [False, True])
+def test_a_push_is_sent_again_when_its_connection_has_just_been_closed(play, is_reset):
     async def ask(services, fake):
         services.team = "TEAM123456"
-        fake.closes_at = 2
+        fake.closes_at, fake.resets = 2, is_reset
         assert [await services.send(APPLE) for _ in range(3)] == [200] * 3
         assert len(fake.asked) == 4
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import base64
+import hmac
 import json
 import socket
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
@@ -23,7 +24,7 @@ from proxy.limits.counters import (
 from proxy.shm.event_file import SMALLEST
 from proxy.shm.outbox import Outbox
 from workers.lookups import webhook
-from workers.lookups.webhook import SHORTEST_S, Webhook, headers_of
+from workers.lookups.webhook import Webhook, headers_of
 from workers.settings.webhook import WebhookSettings
 from workers.tables.folder import WEBHOOK
 
@@ -116,6 +117,14 @@ def test_nor_do_many_in_a_row(child, outbox, receiver, send):
     assert counted(child, WEBHOOK_DROPPED) == 15, "the last waits for proof that others are taken"
 
 
+def test_a_redirection_is_no_proof_that_others_are_taken(child, outbox, receiver, send):
+    add(outbox, range(1, 3))
+    receiver.answer = lambda events: 400 if events[0]["number"] == 1 else 307
+    send(2)
+    assert (outbox.backlog, counted(child, WEBHOOK_DROPPED)) == (2, 0)
+    assert {path for path, _, _ in receiver.asked} == {"/events"}
+
+
 def test_an_event_that_was_refused_in_a_bad_moment_is_sent_again(child, outbox, receiver, send):
     add(outbox, range(1, 3))
     receiver.answer = lambda _: 400 if len(receiver.asked) < 3 else 200
@@ -151,36 +160,59 @@ def test_who_answers_again_is_asked_at_once_the_next_time(child, outbox, receive
     assert sum("webhook fails code=503" in line for line in lines) == 4, "each sender says it once"
 
 
+def until_it_rests(sender: Webhook, monkeypatch: pytest.MonkeyPatch) -> Awaitable[None]:
+    async def serve() -> None:
+        with pytest.raises(TypeError):
+            await sender.serve()
+
+    monkeypatch.setattr(webhook, "LOOK_S", None)  # so that its first rest is its end
+    return serve()
+
+
 @pytest.mark.parametrize("accepts", [False, True])
-def test_who_is_away_or_silent_is_left_alone_for_a_second(child, outbox, monkeypatch, accepts):
-    monkeypatch.setattr(webhook, "ANSWER_S", 0.1)
+def test_who_is_away_or_silent_is_left_alone(child, outbox, monkeypatch, accepts):
+    monkeypatch.setattr(webhook, "ANSWER_S", 0.02)
+    monkeypatch.setattr(webhook, "SHORTEST_S", 60.0)
     add(outbox, range(1, 3))
-
-    async def play() -> None:
-        with suppress(TimeoutError):
-            await asyncio.wait_for(Webhook(child).serve(), SHORTEST_S / 2)
-
     with socket.socket() as server:
         server.bind(("127.0.0.1", 0))
         if accepts:
             server.listen()
         settings = WebhookSettings(url=f"http://127.0.0.1:{server.getsockname()[1]}/")
         child.config = child.config.model_copy(update={"webhook": settings})
-        asyncio.run(play())
-        if accepts:
-            with server.accept()[0] as asked:
-                assert b"Content-Type: application/json" in asked.recv(9_000)
+        asyncio.run(until_it_rests(Webhook(child), monkeypatch))
     assert counted(child, WEBHOOK_FAILURES) == 1
 
 
-def test_it_does_not_rest_between_two_batches(child, outbox, monkeypatch):
+def test_batch_follows_batch_each_signed_as_the_manual_says(child, outbox, monkeypatch):
+    key, asked = b"0123456789abcdef", []
+
+    async def serve(request: web.Request) -> web.Response:
+        said = request.headers
+        signed = f"{said['webhook-id']}.{said['webhook-timestamp']}.".encode()
+        digest = hmac.digest(key, signed + await request.read(), "sha256")
+        is_genuine = said["webhook-signature"] == f"v1,{base64.b64encode(digest).decode()}"
+        asked.append((is_genuine, request.content_type, dict(request.cookies)))
+        return web.Response(status=204, headers={"Set-Cookie": "a=b"})
+
+    async def play() -> None:
+        app = web.Application()
+        app.router.add_post("/", serve)
+        async with TestServer(app) as server:
+            secret = f"whsec_{base64.b64encode(key).decode()}"
+            settings = WebhookSettings(url=str(server.make_url("/")), batch=1, secret=secret)
+            child.config = child.config.model_copy(update={"webhook": settings})
+            await until_it_rests(Webhook(child), monkeypatch)
+
     add(outbox, range(3))
-    sender = Webhook(child)
-    sender.most, sender.send = 1, lambda *_: asyncio.sleep(0, 200)
-    monkeypatch.setattr(webhook, "LOOK_S", None)  # so that its first rest is its end
-    with pytest.raises(TypeError):
-        asyncio.run(sender.serve())
-    assert outbox.backlog == 0
+    asyncio.run(play())
+    assert (asked, outbox.backlog) == ([(True, "application/json", {})] * 3, 0)
+
+
+def test_a_file_that_is_just_being_made_is_waited_for(child, monkeypatch, lines):
+    (child.config.node.runtime_dir / WEBHOOK).write_bytes(bytes(8_192))
+    asyncio.run(until_it_rests(Webhook(child), monkeypatch))
+    assert "events cannot be read" in lines[-1]
 
 
 def test_what_found_no_room_is_counted(child, outbox, receiver, send, lines):
@@ -203,6 +235,9 @@ def test_a_batch_is_no_larger_than_a_web_server_takes(child):
     add(outbox, range(30), b'{"type":"%b"}' % (b"x" * 50_000))
     batch = Webhook(child).next_batch(outbox)
     assert [each.number for each in batch] == list(range(1, (1 << 20) // 50_011 + 1))
+    outbox.accepted = 30
+    add(outbox, range(30, 32), b'{"type":"%b"}' % (b"x" * (1 << 20)))
+    assert [each.number for each in Webhook(child).next_batch(outbox)] == [31], "but never empty"
 
 
 def test_a_smaller_batch_holds_from_the_reload_on(child, outbox):
