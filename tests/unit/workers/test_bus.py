@@ -21,6 +21,7 @@ from proxy.cluster.wire import BEAT, DATA
 from proxy.errors import SipherdError
 from proxy.limits import bounds
 from workers.clusterer.bus import GOODBYE_MS, MEND_MS, REFUSED_KEPT, AllowedPeers, Bus
+from workers.clusterer.keys import generate, public_key
 from workers.clusterer.poller import Poller, has_message
 from workers.settings.value_types import Endpoint
 
@@ -145,14 +146,18 @@ def test_frames_get_across(nodes: Nodes) -> None:
     assert one.tallies["sent_bytes"] == two.tallies["received_bytes"]
     assert two.tallies["received_bytes"] == len(2 * frame(1) + frame(1, b"beat"))
     assert not one.is_failing, "it was, before there was a connection"
+    assert [one.send(node, DATA, frame(1)) for node in (3, 2)] == [False, True]
+    assert one.is_failing, "each way by itself"
     assert not two.tallies["impostors"]
 
 
 def test_what_is_left_in_a_socket_is_told_again(nodes: Nodes) -> None:
     one, two = nodes.pair()
     assert all(one.send(2, DATA, frame(1)) for _ in range(5))
-    found: list[bytes] = []
-    wait_for(lambda: found.extend(two.receive(1, two.poller.poll(2))) or len(found) == 5)
+    for _ in range(5):
+        wait_for(lambda: two.poller.poll(2) and has_message(two._routers[DATA]))
+        ready = two.poller.poll(60_000)  # nothing new comes that would wake it
+        assert two.receive(1, ready) == [frame(1)]
 
 
 def test_nobody_speaks_for_another_but_who_relays(nodes: Nodes) -> None:
@@ -424,6 +429,20 @@ def test_a_key_or_without_keys_an_address_speaks_for_all_nodes_that_have_it(show
     )
     assert (reply[4], refused) == (b"200", "")
     assert admission.nodes_of(reply[6]) == {2, 3}
+
+
+def test_without_keys_no_password_is_taken() -> None:
+    admission = AllowedPeers(secure=False)
+    admission.set_peers({2: Endpoint("127.0.0.1", 1)}, {})
+    asked = [b"id", b"", b"1.0", b"1", b"", b"127.0.0.1", b"", b"PLAIN", b"user", b"password"]
+    assert admission.answer(asked)[1] == "127.0.0.1"
+
+
+def test_a_key_is_never_overwritten(tmp_path) -> None:
+    public = generate(tmp_path / "key")
+    with pytest.raises(SipherdError, match="key cannot be made: File exists"):
+        generate(tmp_path / "key")
+    assert public_key((tmp_path / "key").read_text().strip()) == public
 
 
 def test_a_key_of_another_size_is_no_key() -> None:

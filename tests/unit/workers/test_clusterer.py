@@ -13,15 +13,18 @@ from typing import Any
 import orjson
 import pytest
 
+from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.counts import PIPE, PROFILE
+from proxy.cluster.digests import Digests
 from proxy.cluster.frames import Frame, decode, encode
 from proxy.cluster.link import LinkState
 from proxy.cluster.messages import Beat, CountsTold, FrameKind, Hello
 from proxy.cluster.settings import secret_mark
+from proxy.cluster.store import Horizon
 from proxy.cluster.wire import DATA
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.decoded import encode as encode_dialog
-from proxy.dialog.profiles import GATEWAY, place_of
+from proxy.dialog.profiles import GATEWAY, MOST_PLACES, place_of
 from proxy.dialog.record import did_of
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.limits import counters as ids
@@ -36,6 +39,7 @@ from proxy.shm.in_parts import in_parts
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.script_records import ScriptRecords
 from proxy.shm.table_ids import DESTINATIONS, DIALOGS, LOCATION, SCRIPTS
+from proxy.storage.kinds import decode_question
 from proxy.versions.hlc import HybridClock
 from tests.unit.workers.test_gateways import SETS
 from tests.unit.workers.test_gateways import did as call_of
@@ -43,7 +47,7 @@ from workers.clusterer import messengers, saved_state
 from workers.clusterer.bus import QUEUED
 from workers.clusterer.nodes import configured
 from workers.clusterer.operator_commands import ANSWERS, OperatorCommands
-from workers.clusterer.places import GatewayPlaces, Survey
+from workers.clusterer.places import UNLIMITED, GatewayPlaces, Survey
 from workers.clusterer.process import ClustererProcess
 from workers.clusterer.replicated import dialog_adapter, open_store, script_adapter
 from workers.clusterer.report import SETTLING_MS, WARN_AGAIN_MS, ClusterReport
@@ -103,10 +107,10 @@ class Clusterer:
         self.topology.set_nodes(configured(child.config))
         self.orders.resume()
 
-    def reach(self, *nodes: int) -> None:
+    def reach(self, *nodes: int, over: int = 0) -> None:
         for cluster in self.topology.clusters.values():
             for node, link in cluster.links.items():
-                link.next_hop = node if node in nodes else 0
+                link.next_hop = (over or node) if node in nodes else 0
 
     @property
     def nodes(self) -> dict[int, set[int]]:
@@ -116,8 +120,8 @@ class Clusterer:
     def sent(self, kind: FrameKind) -> list[tuple[int, bytes]]:
         """What leaves for whom."""
         ready = [each for one in self.topology.clusters.values() for each in one.ready()]
-        frames = [(node, decode(data)) for node, _, data in ready]
-        return sorted((node, frame.body) for node, frame in frames if frame.kind == kind)
+        frames = [decode(data) for _, _, data in ready]
+        return sorted((frame.destination, frame.body) for frame in frames if frame.kind == kind)
 
     def order(self, name: str, **arguments: object) -> str:
         self.number = getattr(self, "number", 0) + 1
@@ -143,7 +147,7 @@ def clusterer(child: Any) -> Clusterer:
     ],
 )
 def test_rows_reach_whom_they_are_for_once(to, reached, told, clusterer):
-    clusterer.reach(*reached)
+    clusterer.reach(*reached, over=reached[0])
     message = bytes((InternalMessage.ROWS,)) + to.to_bytes(2, "little") + b"rows"
     assert clusterer.rows.send(message)
     assert clusterer.sent(FrameKind.ROWS) == [(node, b"rows") for node in told]
@@ -260,10 +264,13 @@ def test_datagrams_and_rows_of_other_nodes_are_taken_where_the_settings_say_so(w
     settings = child.config.cluster.model_copy(update=given)
     child.config = child.config.model_copy(update={"cluster": settings})
     child.reader_eventfds = [child.bell] * 4
+    child.tables.events = None  # no history is kept
     cluster = Clusterer(child).topology.clusters[1]
-    for kind in (FrameKind.COPY, FrameKind.ROWS):
+    for kind in (FrameKind.COPY, FrameKind.ROWS, FrameKind.EVENT):
         cluster.step(encode(Frame(kind, 1, 2, 7, 5, 1, b"SIP/2.0 200 OK\r\n\r\n")), 0, WALL)
     assert cluster.wire.tallies["unknown_frames"] == (0 if wanted else 2)
+    asked = [decode_question(data).number for *_, data in child.tables.questions.pop(9)]
+    assert asked == [2] * wanted, "who has sent them, by whatever way"
 
 
 @pytest.mark.parametrize(
@@ -290,7 +297,7 @@ def test_an_order_that_makes_no_sense_changes_nothing(name, arguments, refusal, 
 
 def test_orders_hold_for_their_cluster_and_until_the_last_word(clusterer, child):
     assert clusterer.order("set_status", cluster=2, node=2, status=False) == ""
-    assert clusterer.nodes == {1: {2}, 2: {3}}
+    assert (clusterer.nodes, clusterer.peers[-1]) == ({1: {2}, 2: {3}}, {2, 3})
     assert clusterer.order("set_status", cluster=2, node=3, status=False) == ""
     assert clusterer.peers[-1] == {2}, "for the other cluster"
     assert clusterer.order("set_status", cluster=2, node=2, status=True) == ""
@@ -359,6 +366,29 @@ def test_what_is_switched_off_is_shown_as_such(clusterer, child, is_later):
     assert shown[0].pop("usrloc-contact-repl") == "no"
     assert {*shown[0].values()} == {"yes"}
     assert shown[1] == {COUNTS[PIPE]: "no"}
+    clusterer.topology.ticked_at = 99
+    for cluster, capability in ((1, "usrloc-contact-repl"), (2, COUNTS[PIPE])):
+        clusterer.order("set_cap_status", cluster=cluster, capability=capability, status=True)
+    assert not one.replication.disabled | clusterer.topology.clusters[2].counts.disabled
+    assert following.compare_at == 99, "for what was left out meanwhile"
+
+
+def test_tables_are_compared_in_any_cluster_that_has_a_node_in_reach(clusterer):
+    one, two = clusterer.topology.clusters.values()
+    two.settings = one.settings
+    two.links[3].following.state = LinkState.FOLLOWING
+    assert clusterer.order("synchronize", table=LOCATION) == ""
+
+
+def test_orders_that_make_no_sense_any_more_keep_no_other_from_holding(clusterer):
+    clusterer.topology.memory.standing = [
+        ("of a later version", {}),
+        ("remove_node", {"cluster": 1, "node": 2, "of a later version": 1}),
+        ("remove_node", {"cluster": 2, "node": 9}),
+        ("remove_node", {"cluster": 2, "node": 3}),
+    ]
+    clusterer.orders.resume()
+    assert clusterer.nodes == {1: {2}, 2: {2}}
 
 
 def test_as_many_answers_are_kept_as_fit_on_the_page(clusterer):
@@ -368,16 +398,18 @@ def test_as_many_answers_are_kept_as_fit_on_the_page(clusterer):
 
 
 def test_an_epoch_rises_although_the_clock_was_set_back_or_the_file_lost(child):
+    (child.config.node.runtime_dir / "cluster.new").write_bytes(b"left by a death" * 99)
     first = saved_state.recall(child, WALL)
     assert first.epoch == WALL
     second = saved_state.recall(child, 5)
     assert second.epoch == WALL + 1
+    assert second.file.stat().st_mode & 0o007 == 0
     second.file.unlink()
     child.tables.cluster.set_incarnation(second.epoch)
     third = saved_state.recall(child, 5)
     assert third.epoch == WALL + 2
     nonsense = b'{"epoch": %d, "nodes": [[1]], "synced": 1, "standing": [7, ["x"], ["x", 5]]}'
-    more = b'{"nodes": [1], "reached": [[2], "3"], "standing": [[[1], {}]]}'
+    more = b'{"epoch": "1", "nodes": [["1"], 1], "reached": [[2], "3"], "standing": [[[1], {}]]}'
     for damaged in (b"[1]", nonsense % saved_state.HIGHEST, more):
         third.file.write_bytes(damaged)
         found = saved_state.recall(child, WALL + 9)
@@ -414,10 +446,10 @@ def test_each_event_of_a_cluster_has_its_level(clusterer, lines):
     }
     wanted = [(level, event) for level, events in levels.items() for event in events]
     for _, event in wanted:
-        clusterer.topology.clusters[1].wire.note(event, "node 2")
+        clusterer.topology.clusters[2].wire.note(event, "node 3")
     del lines[:]
     ClusterReport(clusterer.topology, {}).tick(0, WALL)
-    found = [line.partition(" cluster=1 ")[0].split(maxsplit=3) for line in lines]
+    found = [line.removesuffix(' cluster=2 what="node 3"\n').split(maxsplit=3) for line in lines]
     assert [(level, event) for _, level, _, event in found] == wanted
 
 
@@ -436,7 +468,7 @@ def test_a_file_that_could_not_be_written_is_tried_again(clusterer):
 @pytest.mark.parametrize("is_same", [True, False])
 def test_a_table_that_was_begun_anew_is_not_synced(is_same, child):
     before = saved_state.recall(child, WALL)
-    before.synced = [1]
+    before.synced = [1, "2"]
     before.tables = before.tables if is_same else [5]
     before.nodes, before.reached = [["1", None]], [2, 3]
     before.write()
@@ -457,6 +489,7 @@ def test_nor_is_a_node_synced_that_has_lost_one_table_of_its_policy(child, tmp_p
         memory.synced = [1]
         memory.write()
     assert found == [[], [1], []]
+    assert len(memory.tables) == 3, "of phones, gateways and notes: others may come and go"
     settings = Clusterer(child).topology.clusters[1].settings
     assert (settings.tables, settings.later) == ((LOCATION, DESTINATIONS), (SCRIPTS,)), "for 0.1.0"
 
@@ -482,12 +515,27 @@ def test_the_first_gateway_can_be_resized_and_want_places_like_any(child):
     child.config = child.config.model_copy(update={"gateways": SETS})
     gateways = child.tables.gateways = GatewayTable.create(None, 1)
     places, found = GatewayPlaces(child, ProfileTable.create(None, 16, 16)), []
-    for _ in range(3):
+    for refused in (3, 3, -6, 0):  # the statistics may be reset
         found.append(places.trunks(frozenset())[b"north"])
         row = gateways.claim(b"north", 1)
         gateways.put(row, RESIZED, 1 + 20)
-        gateways.add(row, FULL, 3)
-    assert [(each.limit, each.wanted) for each in found] == [(30, 0), (20, 3), (20, 3)]
+        gateways.add(row, FULL, refused)
+    assert [(each.limit, each.wanted) for each in found] == [(30, 0), (20, 3), (20, 3), (20, 0)]
+
+
+def test_a_gateway_that_is_gone_or_unlimited_keeps_no_call_out(child, monkeypatch):
+    members = ProfileTable.create(None, 16, 1_000)
+    child.config = child.config.model_copy(update={"gateways": SETS})
+    places = GatewayPlaces(child, members)
+    assert members.join(place_of(b"gone"), call_of(1), 7, 0, 1)
+    assert places.allow(b"gone", 10 * MOST_PLACES) == 1
+    monkeypatch.setattr(Survey, "ROWS", 19)  # so it looks at 950 of 1,000 members
+    assert places.trunks(frozenset()) is None, "nobody knows yet which calls there are"
+    trunks = places.trunks(frozenset())
+    assert {name: each[:2] for name, each in trunks.items()} == {
+        b"north": (30, 0),
+        b"gone": (UNLIMITED, 1),
+    }
 
 
 @pytest.mark.parametrize("is_full", [True, False])
@@ -557,7 +605,7 @@ def test_what_is_said_of_a_node_reaches_its_cluster(clusterer, child):
     ahead = [topology.clock.observe((WALL + lead_s * 1_000) << 16, WALL) for lead_s in (29, 31)]
     assert ahead == [True, False]
     for cluster in topology.clusters.values():
-        assert cluster.settings.seed
+        assert (cluster.settings.seed, cluster.replication.clock) == (True, topology.clock)
         assert cluster.membership.silence_ms == 2 * child.config.cluster.silence_ms
         assert [*cluster.membership.peers] == sorted(cluster.links, reverse=True)
         assert cluster.settings.mark == secret_mark(child.secret, cluster.settings.cluster)
@@ -590,6 +638,7 @@ def test_a_node_that_is_lost_and_comes_back_is_remembered(clusterer, child):
         for body in events:
             event = Event.decode(body)
             told[-1].append((event.kind, event.who))
+            assert event[1] == WALL
             child.tables.events.done()
     lost, back = EventKind.NODE_LOST, EventKind.NODE_BACK
     assert told == [
@@ -614,6 +663,23 @@ def test_a_node_that_is_back_right_after_a_start_is_told(clusterer, child):
             (EventKind.NODE_BACK, who) for who in told
         ]
         assert saved_state.recall(child, WALL).reached == [2, 3]
+
+
+def test_a_new_node_remembers_all_that_it_has_met(clusterer, child):
+    report = ClusterReport(clusterer.topology, {})
+    for node in (2, 3):
+        clusterer.reach(node), report.tick(node, WALL)
+    assert saved_state.recall(child, WALL).reached == [2, 3]
+
+
+def test_the_page_says_how_long_ago_a_node_was_heard(clusterer, child):
+    one = clusterer.topology.clusters[1]
+    one.tick(0, WALL)
+    beat = decode(one.ready()[0][2]).body
+    one.step(encode(Frame(FrameKind.BEAT, 1, 2, 7, 5, 1, beat)), 1_000, WALL)
+    ClusterReport(clusterer.topology, {}).tick(1_300, WALL)
+    status = orjson.loads(child.tables.cluster_status.read())["clusters"][0]["status"]
+    assert status["peers"][0]["heard_ms_ago"] == 300
 
 
 def test_a_node_without_a_key_is_told(child, lines):
@@ -683,6 +749,17 @@ def test_all_tables_of_policies_are_compared(child, tmp_path):
     theirs = encode_record(Record().set(b"text", FOR_EVER, (5, 2), 0))
     assert adapter.commit(b"b\0key", 0, None, theirs)
     assert child.tables.scripts["b"].read(b"b\0key") == theirs
+    store, horizon = open_store(child, ["location", "tables"]), Horizon(7, 0, 0, 0)
+    keys = b"c\0key", b"of others\0key"
+    assert [store.apply(SCRIPTS, key, theirs, horizon) for key in keys] == [theirs, None]
+    assert [store.fetch(SCRIPTS, key) for key in keys] == [theirs, None]
+    scanned = [key for found in in_parts(store.scan, 1_000) for _, key, _ in found]
+    assert scanned == [b"b\0key", b"c\0key"]
+    telling = ChangeEncoder(Digests(), store.forms, set())
+    telling.begin(0)
+    for key in (*keys, wanted[0]):
+        child.tables.changes.note(SCRIPTS, key)
+    assert (store.take(9, 0, telling), telling.count) == (3, 1)
 
 
 def test_a_reload_takes_the_nodes_of_the_file_and_leaves_those_of_the_database(child):
@@ -762,12 +839,12 @@ def test_what_workers_change_to_their_end_is_told_before_the_good_bye(stay, monk
             4: SimpleNamespace(next_hop=4, sending=SimpleNamespace(started=False, acked=0)),
         },
     )
-    workers = iter([True] if stay else [True, False, False])
+    workers = iter([True] * 2 if stay else [True, False, False, False])
     poller = SimpleNamespace(unregister=lambda fd: None, poll=lambda wait_ms: frozenset())
     process: Any = SimpleNamespace(
         child=SimpleNamespace(stop_fd=1, parent_fd=2),
         bus=SimpleNamespace(poller=poller, close=lambda: did.append("close")),
-        clusters={1: cluster},
+        clusters={1: cluster, 2: SimpleNamespace(**vars(cluster) | {"links": {}})},
         send=lambda: did.append("send"),
         report=SimpleNamespace(tick=lambda now, wall: None),
         _has_workers=lambda: next(workers),
@@ -780,4 +857,4 @@ def test_what_workers_change_to_their_end_is_told_before_the_good_bye(stay, monk
     process.attend = attend
     process._last_turn = lambda: ClustererProcess._last_turn(process)
     assert ClustererProcess.finish(process) == 0
-    assert did == [*["turn"] * 4, f"leave, idle={not stay}", "send", "close"]
+    assert did == [*["turn"] * 4, *[f"leave, idle={not stay}"] * 2, "send", "close"]

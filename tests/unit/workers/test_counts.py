@@ -10,7 +10,7 @@ import pytest
 
 from proxy.cluster.counts import PIPE, PROFILE
 from proxy.dialog.decoded import DialogRecord, Leg, encode
-from proxy.dialog.profiles import place_of
+from proxy.dialog.profiles import GATEWAY, place_of
 from proxy.dialog.states import DialogState
 from proxy.limits import counters as ids
 from proxy.limits.algorithms import RED, SBT, TAILDROP
@@ -174,10 +174,10 @@ def test_the_size_of_a_profile_is_the_sum_over_the_nodes():
     one.hang_up(calls[1])
     three.call(21)
     three.call(22, key=place_of(b"north"))  # a place is this node's own affair
-    one.call(31, key=b"all\0")
+    one.call(31, key=b"all\0"), one.call(32, key=GATEWAY + b"\0north")
     sites.run(1_000)
     assert sites.sizes() == [5, 5, 5]
-    assert sites.sizes(b"all\0") == [1, 1, 1]
+    assert sites.sizes(b"all\0") == sites.sizes(GATEWAY + b"\0north") == [1, 1, 1]
     assert sites.trio.clusters[3].counts.own == {(PROFILE, KEY): 1}
 
 
@@ -298,12 +298,18 @@ def test_others_counts_leave_room_for_our_own():
     assert (values[0][0], 0, 7) in two.profiles.counts(b"trunk", WALL // 1000), "it is known"
     two.call(1)
     assert two.size() == 1
+    for key, *_ in values:
+        cluster.counts.put(PROFILE, key, 0)
+    sites.run(400)
+    cluster.counts.put(PROFILE, b"trunk\0new", 1)
+    sites.run(400)
+    assert two.size(b"trunk\0new") == 1, "there is room again"
 
 
 def test_a_count_that_a_lock_costs_is_counted_and_heard_the_next_time():
     sites = Sites()
     one, two = sites.nodes
-    one.call(1)
+    did = one.call(1)
     stripe_at = layout.HEADER_BYTES + (two.profiles.hash_of(KEY) & 255) * layout.LINE
     two.profiles.arena.lock(stripe_at)
     sites.run(600)
@@ -311,10 +317,14 @@ def test_a_count_that_a_lock_costs_is_counted_and_heard_the_next_time():
     assert (two.size(), two.slots.total(ids.CLUSTER_COUNTS_REFUSED)) == (0, 1)
     sites.run(5_000)
     assert two.size() == 1
+    two.profiles.arena.lock(stripe_at)
+    one.hang_up(did), sites.run(400)
+    two.profiles.arena.unlock(stripe_at)
+    assert two.slots.total(ids.CLUSTER_COUNTS_REFUSED) == 1, "none is no count"
 
 
 def test_much_news_is_taken_a_part_at_a_time(monkeypatch):
-    sites = Sites()
+    sites = Sites(3, pairs=((1, 3),))
     monkeypatch.setattr("workers.clusterer.counts.NEWS_AT_A_TIME", 2)
     told = [(PROFILE, b"trunk\0%d" % number, 1) for number in range(3)]
     sites.trio.clusters[1].counts.hear(2, 1, 99, told, sites.trio.now)
@@ -371,6 +381,10 @@ def test_with_a_tag_on_each_node_both_tell_their_own(pair_and_site, monkeypatch)
     sites.run(2_000)
     assert sites.trio.clusters[1].counts.own == {(PROFILE, KEY): 6}
     assert sites.sizes() == [6, 6, 6]
+    for active, calls in ((False, 4), (True, 6)):  # and all that once more
+        one.page.set_tag(b"other", 3, active=active)
+        sites.run(1_000)
+        assert sites.trio.clusters[1].counts.own == {(PROFILE, KEY): calls}
 
 
 def test_calls_that_lie_side_by_side_are_told_apart(pair_and_site):
@@ -380,6 +394,7 @@ def test_calls_that_lie_side_by_side_are_told_apart(pair_and_site):
     beside = [n for n, hash32 in enumerate(hashes) if hash32 & one.dialogs.bucket_mask == 5]
     for number, tag in zip(beside, (b"vip", b"other", b"vip"), strict=False):
         one.call(number, tag)
+    assert one.profiles.join(KEY, b"a call that went", 5, 0, 1)
     one.page.set_tag(b"vip", 1, active=True)
     sites.run(2_000)
     assert sites.trio.clusters[1].counts.own == {(PROFILE, KEY): 2}
@@ -435,9 +450,9 @@ def test_nodes_at_once_let_pass_the_limit_and_what_is_on_its_way():
 
 
 def test_a_pipe_that_is_new_here_knows_within_a_turn_what_others_let_pass():
-    sites = Sites()
-    one, two = sites.nodes
-    assert one.passing(SBT, 10, 8) == 8
+    sites = Sites(3)
+    one, two, three = sites.nodes
+    assert (one.passing(SBT, 10, 5), three.passing(SBT, 10, 3)) == (5, 3)
     sites.run(3_000)
     assert two.pipes.count == 0
     assert two.passing(SBT, 10, 1) == 1

@@ -79,7 +79,7 @@ def test_a_node_joins_and_leaves_by_its_row_alone(table):
     assert table.hold(row(1), row(2)) == [1, 2]
     assert table.hold(row(1), row(2), row(3)) == [1, 2, 3]
     assert table.hold(row(1), row(2, state=0), row(3)) == [1, 3]
-    assert table.hold(row(1), row(3)) == [1, 3]
+    assert table.hold(row(1), [*row(3, state=2)[:9], b"B\xfcro"]) == [1, 3]
     assert table.said == []
     assert table.hold(row(0), row(3)) == [3]
     assert table.said == [
@@ -127,7 +127,8 @@ def test_nodes_are_taken_when_all_parts_of_an_answer_are_there(table):
         assert table.taken == []
         part = encode_part(Part(asked[-1][0], Status.ANSWERED, more, rows))
         table.nodes.receive(bytes((InternalMessage.ANSWER,)) + part)
-    assert [each.node for each in table.taken[0]] == [1, 2, 3]
+    table.nodes.receive(bytes((InternalMessage.ANSWER,)) + part)  # it comes twice
+    assert [[each.node for each in nodes] for nodes in table.taken] == [[1, 2, 3]]
     for now, questions in ((2 * LOOK_MS - 1, 0), (2 * LOOK_MS, 1)):
         table.nodes.tick(now)
         assert len(table.questions.take(9)) == questions
@@ -164,6 +165,8 @@ def test_a_database_that_is_away_takes_no_node_away(table):
     ((order, failure),) = table.answers
     assert order == 7
     assert "the nodes stay" in failure
+    table.nodes.tick(table.now + PATIENCE_MS)
+    assert table.questions.take(9) == [], "the order is over"
     table.hold(status=Status.UNAVAILABLE)
     table.nodes.tick(table.now + PATIENCE_MS)
     assert len(table.questions.take(9)) == 1, "a look that has failed is soon repeated"
@@ -178,6 +181,7 @@ def test_every_column_of_a_row_counts():
     empty = ["5", "2", "4", "bin:10.0.0.3:5555", "1", "3", "50", None, None, None]
     other = ClusterNode(2, 4, url, db_id=5)
     assert from_rows([GIVEN, empty]) == ([node, other], [])
+    assert from_rows([GIVEN, ["4", "1", *GIVEN[2:]]])[0] == [node, node._replace(cluster=1)]
     nulls = from_rows([[*empty[:4], None, "3", None, *empty[7:]]])[0]
     assert nulls == [other._replace(enabled=False, priority=0)]
     largest = from_rows([["6", "65535", "65535", *empty[3:5], "1000", *empty[6:]]])[0]

@@ -143,7 +143,7 @@ def test_a_replica_is_the_record_byte_for_byte(pair):
 def test_a_call_of_either_node_is_a_member_on_both(pair):
     pair.ringing()
     assert (pair.a.size(), pair.b.size()) == (1, 1)
-    assert pair.b.size(b"caller\0alice") == 1
+    assert pair.b.members.list_dialogs(b"caller\0alice") == [pair.b.table.hash_of(KEY)]
     other = pair.b.tracker.create(invite(2), b"s:1")
     assert other is not None
     assert not other.join(b"all", b"", 1), "the limit counts the other node's call"
@@ -362,7 +362,15 @@ def test_what_a_peer_would_refuse_is_not_told(pair):
     payload = encode(odd)
     assert pair.a.table.commit(KEY, dialog.stamp, payload, odd.due, 0)
     assert pair.a.body() is None
-    assert pair.a.slots.counters(1).get(ids.CORRUPT_RECORDS) == 1
+    assert pair.a.adapter.body(b"no key of a call", dialog.payload) is None
+    assert pair.a.slots.counters(1).get(ids.CORRUPT_RECORDS) == 2
+
+
+def test_a_record_that_cannot_be_read_is_replaced(pair):
+    assert pair.b.table.commit(KEY, 0, b"garbage", 0, 0)
+    body = encode(DialogRecord(KEY, state=DialogState.EARLY, profiles=[(b"all", b"")]))
+    assert pair.b.adapter.commit(KEY, pair.b.table.snapshot(KEY)[1], b"garbage", body)
+    assert pair.b.size() == 1
 
 
 def test_a_member_that_was_joined_before_a_death_is_one(pair):
@@ -406,7 +414,8 @@ def test_a_store_of_two_tables_tells_and_scans_both(pair, tmp_path):
     phone.version, phone.origin = 1, 1
     location = LocationAdapter(LocationTable.create(str(tmp_path / "location.table"), 64))
     ring = ChangeRing.create(None, 1_024)
-    store = TableStore(ring, [location, pair.a.adapter])
+    store = TableStore(ring, [pair.a.adapter, location])
+    assert store.tables == (LOCATION, DIALOGS), "as every node names them"
     for adapter in store.adapters.values():
         adapter.table.note_changes(ring, adapter.table_id)
     for number in range(40):

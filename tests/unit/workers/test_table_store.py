@@ -304,7 +304,16 @@ def test_what_cannot_be_read_is_replaced(pair):
     store = pair.nodes[1].store
     assert (store.fetch(LOCATION, ALICE), store.scan(0, 9_000)[0]) == (None, []), "nor is it told"
     assert pair.nodes[1].store.apply(LOCATION, ALICE, record(), AT_ONCE) == record()
-    assert table.gauges() == (1, 1)
+    assert (table.gauges(), store.was) == ((1, 1), None)
+
+
+def test_what_a_peer_has_told_is_not_told_again(pair):
+    node = pair.nodes[1]
+    for number in range(2):  # behind a change of ours that has not been read
+        pair.register(1, b"u%d" % number, A)
+        node.store.apply(LOCATION, ALICE, record(version=5 + number), AT_ONCE)
+    assert [node.taken(limit) for limit in (1, 9, 9)] == [1, 1, 0]
+    assert node.store.was == record()
 
 
 def test_units_and_due_of_what_is_applied(pair):

@@ -46,7 +46,7 @@ class Node:
 
     def __init__(self, number: int, trio: Trio, log: Log, address: str = "") -> None:
         self.trio, self.number, self.log = trio, number, log
-        self.page = ClusterPage.create(None, number, ("vip",), (1, 2))
+        self.page = ClusterPage.create(None, number, ("vip",), (1, 2, 3))
         self.dialogs = SimpleNamespace(hash_size=0)
         self.dialogs.set_hash_size = lambda size: setattr(self.dialogs, "hash_size", size)
         self.config = Config.model_validate(
@@ -142,6 +142,7 @@ def test_an_address_on_two_nodes_is_told_once(trio, log, lines, kernel):
     assert node.page.epoch(b"vip") == trio.clusters[OTHER].tags.get("vip").epoch
     kernel.here.add(VIP)
     node.tick()
+    assert "two nodes" not in "".join(lines), "it has moved"
     trio.run(200)
     trio.clusters[OTHER].activate("vip", trio.now, trio.wall(OTHER) + 1)
     trio.run(500)
@@ -219,6 +220,17 @@ def test_a_node_that_stops_hands_its_tags_over(says_so, address, takes_part, log
     )
 
 
+def test_a_node_that_cannot_hear_us_is_not_left_to_inherit():
+    trio = Trio(3)
+    trio.run(1_000)
+    heir, now = trio.clusters[3], trio.now
+    heir.membership.forget(1)
+    assert not is_heir(heir, 1, now)
+    known = heir.membership.peers[2]
+    heir.membership.hear(2, 1, known.beat._replace(neighbours=()), now, trio.wall(3))
+    assert is_heir(heir, 1, now)
+
+
 def test_a_new_clusterer_goes_on_under_the_same_epoch(trio, log, kernel):
     node = Node(ME, trio, log, str(VIP))
     kernel.here.add(VIP)
@@ -246,8 +258,9 @@ def test_a_tag_is_let_go_even_while_nobody_knows_who_the_others_are(trio, log, l
     node.tick()
     assert node.acts
     kernel.here.clear()
+    epoch = node.page.epoch(b"vip")
     node.tick(), node.tick()
-    assert not node.acts
+    assert (node.acts, node.page.epoch(b"vip")) == (False, epoch)
     assert sum(f"address left address={VIP} tag=vip" in line for line in lines) == 1
     node.clusters[1] = trio.clusters[ME]
     node.tick()
@@ -302,6 +315,10 @@ def test_the_page_says_what_is_old_and_whether_we_are_synced(trio, log):
     node.tick()
     assert node.page.is_synced(1)
     assert node.page.settled() >> 16 > wall - 60_000
+    trio.boot(ME)
+    node.clusters[1] = trio.clusters[ME]
+    node.tick()
+    assert not node.page.is_synced(1)
 
 
 @pytest.mark.parametrize("is_first", [True, False])
@@ -312,6 +329,8 @@ def test_of_two_clusters_the_one_that_needs_more_says_what_is_old(is_first, trio
     node = Node(ME, trio, log)
     both = [trio, younger] if is_first else [younger, trio]
     node.start({number: each.clusters[ME] for number, each in enumerate(both, 1)})
+    node.clusters[3] = of_counts = Trio(2, tags=()).clusters[ME]  # which needs no tombstone
+    of_counts.settings = replace(of_counts.settings, tables=(), later=())
     node.tick()
     old, new = (each.clusters[ME].replication for each in (trio, younger))
     wanted = [each.horizon(WALL + trio.now) for each in (old, new)]
@@ -338,9 +357,11 @@ def test_a_crowded_table_lets_removals_go_when_every_node_has_them(trio, log):
     assert node.page.horizon()[2] < node.page.settled()
 
 
-def test_calls_are_named_as_every_node_in_reach_knows_them(trio, log):
+def test_calls_are_named_as_every_node_in_reach_knows_them(log):
+    trio = Trio(3)
+    trio.run(1_000)
     node = Node(ME, trio, log)
-    link = trio.clusters[ME].links[OTHER]
+    link, trio.clusters[ME].links[3].knows_dids = trio.clusters[ME].links[OTHER], True
     sizes = []
     for link.knows_dids, link.next_hop in ((True, OTHER), (False, OTHER), (False, 0)):
         trio.now += 1_000
