@@ -526,9 +526,9 @@ class Fork(BranchUser):
     def chosen(self, first: int = 0) -> Branch:
         """The branch whose failure is the best to pass on; 487 to a caller who has hung up.
 
-        Of those from number `first` on: what came of a later relay alone.
+        Of those from number `first` on: what came of a later relay alone, if it has tried anybody.
         """
-        branches = self.branches[first:] if first else self.branches
+        branches = self.branches[first:] if 0 < first < len(self.branches) else self.branches
         if len(branches) == 1:
             return branches[0]
         if self.cancelled:

@@ -93,6 +93,17 @@ def test_no_target_at_all(tmp_path):
     assert [one.message.status for one in here.collect()] == [100, 480]
 
 
+@pytest.mark.parametrize("options", [{}, {"profiles": []}])
+def test_no_target_after_a_relay_that_has_failed(tmp_path, options):
+    policy = "await request.relay(request.lookup())\nrequest.relay([])"
+    kit = with_policy(tmp_path, policy, domains=["example.com"], **options)
+    kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
+    sent = kit.answer(kit.request("INVITE", "sip:bob@example.com")[-1], 486)
+    assert [one.line.split()[0] for one in sent] == ["ACK", "480"]
+    kit.advance(40)
+    assert kit.world.left() == (0, 0, 0)
+
+
 def test_an_answer_or_a_drop_ends_the_matter(tmp_path):
     here = world(tmp_path)
     answered = seen(here)
