@@ -17,10 +17,12 @@ from proxy.sip.message import Message, parse
 from proxy.sip.patching import cancel_for
 from proxy.sip.uri import parse_uri
 from proxy.transaction.layer import Transaction, TransactionUser
+from proxy.transaction.states import State
 
 UNANSWERED = 408
 UNREACHABLE = 503
 NOBODY = TransactionUser()
+CANCEL_PATIENCE = 1  # a timer
 
 # The datagram of a method with this Via line; our Contact in it is the third argument after `sip:`.
 Build = Callable[[str, bytes, bytes], bytes]
@@ -146,14 +148,17 @@ class ClientRequest(TransactionUser):
 
     def fire(self, timer: int, now: float) -> None:
         """An INVITE that has had a provisional response and no other for too long."""
-        client = self.client
+        client, layer = self.client, self.worker.layer
+        if client is not None and timer == CANCEL_PATIENCE and client.state == State.PROCEEDING:
+            layer.abandon(client)  # no timer of its own would ever end it (§9.1)
         if self.finished or client is None:
             return
         self.finish(0)
         cancel = cancel_for(parse(client.datagram))
-        self.worker.layer.send_request(
+        layer.send_request(
             client.key, "CANCEL", cancel, client.address, client.listener, NOBODY, now, client.call
         )
+        layer.timers.start(now, layer.transaction_timeout, self, CANCEL_PATIENCE)
 
     def finish(self, status: int) -> None:
         """Tell how it was answered."""

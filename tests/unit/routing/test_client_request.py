@@ -76,6 +76,7 @@ def test_what_an_answer_means(tmp_path, method, statuses, told, got):
         asking.reply(status)
     asking.see(asking.world.wait(LONG))
     assert (asking.told, asking.got) == (told, got)
+    assert asking.world.left() == (0, 0, 0)
 
 
 def test_an_invite_that_was_given_up_is_told_no_more(tmp_path):
