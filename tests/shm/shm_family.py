@@ -38,6 +38,23 @@ def run(action: Callable[[], object]) -> int:
     return wait(spawn(action))
 
 
+def holding(action: Callable[[], object]) -> int:
+    """A child that has done `action` and then stopped itself."""
+
+    def hold() -> None:
+        action()
+        os.kill(os.getpid(), signal.SIGSTOP)
+
+    pid = spawn(hold)
+    assert os.WIFSTOPPED(os.waitpid(pid, os.WUNTRACED)[1])
+    return pid
+
+
+def end(pid: int) -> None:
+    os.kill(pid, signal.SIGKILL)
+    assert wait(pid) == -signal.SIGKILL
+
+
 def together(count: int, act: Callable[[int], int]) -> int:
     """The sum of what so many processes come to that act at the same time."""
     read, write = os.pipe()

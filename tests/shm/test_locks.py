@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import shutil
-import signal
-from collections.abc import Callable
 
 import pytest
 
@@ -17,26 +14,9 @@ from proxy.shm.location_table import LocationTable
 from proxy.shm.nonce_table import NonceTable
 from proxy.shm.repair import examine, mend_locks, scavenge
 from proxy.shm.row_page import RowPage
-from tests.shm.shm_family import colliding, run, spawn, wait
+from tests.shm.shm_family import colliding, end, holding, run
 
 AT = 4096
-
-
-def holding(action: Callable[[], object]) -> int:
-    """A child that has done `action` and then stopped itself."""
-
-    def hold() -> None:
-        action()
-        os.kill(os.getpid(), signal.SIGSTOP)
-
-    pid = spawn(hold)
-    assert os.WIFSTOPPED(os.waitpid(pid, os.WUNTRACED)[1])
-    return pid
-
-
-def end(pid: int) -> None:
-    os.kill(pid, signal.SIGKILL)
-    assert wait(pid) == -signal.SIGKILL
 
 
 @pytest.fixture
@@ -111,6 +91,27 @@ def test_locks_of_the_dead_are_taken_over_and_counted(table):
     assert (table.repairs, examine(table).leaked) == (3, 0)
 
 
+def test_the_first_and_the_last_lock_are_mended_beside_those_of_the_living(table):
+    slabs, last = table.slabs, (len(layout.SLOT_SIZES) - 1, layout.LISTS - 1)
+
+    def hold(stripes: list[int], lists: list[tuple[int, int]]) -> None:
+        for stripe in stripes:
+            table.acquire(stripe)
+        for each in lists:
+            slabs.acquire(*each)
+            table.arena.put_u32(slabs.lock_of(*each) + layout.BESIDE_LOCK, 0)  # its first slot
+
+    assert table.commit(*colliding(table, 1, 4), 0, b"v", 1, 1)  # gives list 0 a page
+    assert run(lambda: hold([0, table.stripe_mask], [(0, 0), last])) == 0
+    pid = holding(lambda: hold([1], [(0, 1)]))
+    try:
+        assert (mend_locks(table), mend_locks(table)) == (4, 0)
+    finally:
+        end(pid)
+    report = examine(table)
+    assert (report.free + report.records, table.repairs) == (report.slots, 6)
+
+
 @pytest.mark.parametrize(
     ("create", "use"),
     [
@@ -142,6 +143,7 @@ def test_a_writer_stopped_in_the_allocator_stops_nobody(table):
             assert table.commit(key, table.snapshot(key)[1], b"w", 1, 1)
             assert table.commit(b"n%d" % number, 0, b"v", 1, 1)
             assert table.commit(b"n%d" % number, table.snapshot(b"n%d" % number)[1], None, 1, 1)
+        assert scavenge(table, 1_000_000) == 0
     finally:
         end(pid)
     leaked = examine(table).leaked  # slots of the busy list could not be given back

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.limits.algorithms import SBT, SECOND
-from proxy.shm import pipe_layout
+from proxy.limits.algorithms import SBT, SECOND, TAILDROP
+from proxy.shm import pipe_layout, pipe_view
 from proxy.shm.pipe_layout import Timing
-from proxy.shm.pipes import ADMITTED, REFUSED, Pipes
+from proxy.shm.pipes import ADMITTED, NO_ROOM, REFUSED, Pipes
+from tests.shm.shm_family import end, holding
 
 TIMING = Timing(timer_interval=1_000, window_size=1_000, slot_period=100, limit_per_interval=True)
 START = 1_000_000
@@ -54,3 +55,75 @@ def test_a_second_is_a_second_whatever_steps_a_window_moves_in(slot_period):
         for ms in (0, 999, 1_100, 1_200, 2_099, 2_400)
     ]
     assert passed == [4, 0, 2, 2, 0, 4]
+
+
+@pytest.mark.parametrize("algorithm", [SBT, SECOND])
+def test_a_limit_holds_when_the_numbers_of_slots_have_begun_anew(algorithm):
+    """With steps of 10 ms, when the machine has run for 497 days."""
+    pipes, anew = make(timing=TIMING._replace(slot_period=10)), 10 << 32
+    passed = [
+        sum(pipes.check(b"p", 2, algorithm, anew + ms) for _ in range(3))
+        for ms in (100, 600, 1_200, 2_100, 2_300)
+    ]
+    assert passed == [2, 0, 2, 0, 2]
+
+
+def test_a_pipe_counts_beyond_sixteen_bits():
+    pipes = make()
+    entry = pipes.make(b"p", 1, TAILDROP, START)
+    pipes.arena.put_u64(entry + pipe_layout.ADMITTED, START // 1_000 << 32 | 69_999)
+    assert [pipes.check(b"p", 70_000, TAILDROP, START) for _ in range(2)] == [ADMITTED, REFUSED]
+
+
+@pytest.mark.parametrize("algorithm", [SBT, SECOND, TAILDROP])
+@pytest.mark.parametrize("last_ms", [1_499, 2_400])
+def test_a_pipe_is_kept_and_told_to_other_nodes_as_long_as_it_counts(algorithm, last_ms):
+    """However short expire_time is."""
+    pipes = make(1, TIMING._replace(expire_time=1))
+    for ms in (500, *[last_ms] * 20):
+        assert pipes.check(b"p", 99, algorithm, START + ms) == ADMITTED
+    entry, now = pipes.find(b"p"), START + last_ms
+    while count := pipes.recent(entry, algorithm, now):
+        assert (pipes.expire(now), pipe_view.own_counts(pipes, now)) == (0, [(b"p", count)])
+        now += 50
+    assert now > START + last_ms + 800
+
+
+def test_a_pipe_is_made_as_asked_and_in_whichever_place_is_free():
+    pipes, later = make(4), START + 4_000_000
+    for name, now in ((b"a", later), (b"b", later), (b"c", later), (b"old", START)):
+        assert pipes.make(name, 5, SECOND, now)
+    assert pipes.expire(later) == 1
+    assert pipes.make(b"new", 7, SBT, later)
+    assert pipe_view.listing(pipes, later)[2:] == [
+        (b"c", SECOND, 5, 0, 0, False),
+        (b"new", SBT, 7, 0, 0, False),
+    ]
+
+
+def test_who_stands_still_with_the_lock_stops_only_new_pipes_and_his_death_is_repaired():
+    pipes, names = make(4), (b"%d" % number for number in range(999))
+    last_tag = pipe_layout.TAGS + 8 * (pipes.tags - 1)
+    while not pipes.arena.u64(last_tag):  # until the last tag serves, too
+        pipes, used = make(4), [next(names) for _ in range(4)]
+        for name in used:
+            pipes.make(name, 1, SBT, START)
+    later = START + 4_000_000
+    pid = holding(lambda: pipes.arena.lock(pipe_layout.LOCK))
+    try:
+        asked = [pipes.check(name, 1, SBT, later) for name in (used[0], b"new")]
+        assert (asked, pipes.expire(later)) == ([ADMITTED, NO_ROOM], 0)
+    finally:
+        end(pid)
+    assert (pipes.expire(START), pipes.count) == (0, 4)
+    assert (pipes.expire(later), pipes.count) == (3, 1)
+
+
+def test_an_entry_to_which_no_tag_leads_is_free_after_a_repair():
+    pipes = make(1)
+    pipes.make(b"p", 1, SBT, START)
+    for at in range(pipe_layout.TAGS, pipes.entries_at, 8):
+        if pipes.arena.u64(at):
+            pipes.arena.put_u32(at, 999_999)  # no such entry
+    end(holding(lambda: pipes.arena.lock(pipe_layout.LOCK)))
+    assert [pipes.check(b"p", 1, SBT, START) for _ in range(2)] == [ADMITTED, REFUSED]

@@ -97,13 +97,16 @@ def test_red_spreads_what_it_lets_pass():
     gaps = [late - early for early, late in pairwise(admitted)]
     assert max(gaps) <= 10
     assert min(gaps) >= 2
+    burst = [pipes.check(b"p", 100, RED, now + 500) for _ in range(30)]
+    assert 10 <= sum(burst) <= 18, "also after a pause, when there would be room for all"
 
 
 def test_a_limit_is_per_second_unless_told_otherwise():
     pipes = make(timing=Timing())
-    admitted = sum(pipes.check(b"p", 3, TAILDROP, START) for _ in range(100))
-    assert admitted == 30
-    assert sum(pipes.check(b"q", 3, SBT, START) for _ in range(100)) == 3
+    for algorithm, admitted in ((TAILDROP, 30), (RED, 30), (SBT, 3)):
+        name = b"%d" % algorithm
+        assert sum(pipes.check(name, 3, algorithm, START) for _ in range(40)) == admitted
+    assert pipes.budget(bounds.PIPE_LIMIT) == 2**32 - 1, "all that can be counted"
 
 
 @pytest.mark.parametrize("algorithm", [TAILDROP, RED, SBT])
@@ -140,6 +143,8 @@ def test_limit_and_algorithm_may_change_between_two_checks():
     assert pipes.check(b"p", 3, SBT, START) == ADMITTED
     assert pipes.check(b"p", 3, TAILDROP, START) == ADMITTED
     assert pipe_view.listing(pipes, START) == [(b"p", TAILDROP, 3, 1, 0, False)]
+    assert pipes.check(b"p", 1, SBT, START) == REFUSED
+    assert pipe_view.listing(pipes, START) == [(b"p", SBT, 1, 3, 0, False)]
 
 
 # -- the table ------------------------------------------------------------------------------------
@@ -166,21 +171,22 @@ def test_a_pipe_whose_counts_are_past_makes_room_and_nothing_is_lost_by_it():
 
 
 def test_a_large_table_is_searched_for_room_a_part_at_a_time():
-    pipes = make(capacity=150)
-    for number in range(149):
+    pipes = make(capacity=129)
+    for number in range(128):
         assert pipe_view.declare(pipes, b"%d" % number, 5, SBT, 0)
     assert pipes.check(b"old", 1, SBT, START) == ADMITTED
     asked = [pipes.check(b"new", 1, SBT, START + 9_000) for _ in range(3)]
     assert asked == [NO_ROOM, NO_ROOM, ADMITTED]
     assert not pipe_view.declare(pipes, b"one more", 5, SBT, START + 9_000)
     pipe_view.set_drop_rate(pipes, b"one more", 2_500)
-    assert Pipes.over(pipes.arena).count == 150
+    assert Pipes.over(pipes.arena).count == 129
 
 
-@pytest.mark.parametrize("algorithm", [SBT, SECOND])
-def test_what_a_worker_with_a_later_look_at_the_clock_has_admitted_counts(algorithm):
+@pytest.mark.parametrize(("algorithm", "later"), [(SBT, 300), (SECOND, 300), (TAILDROP, 2_000)])
+def test_what_a_worker_with_a_later_look_at_the_clock_has_admitted_counts(algorithm, later):
     pipes = make()
-    assert [pipes.check(b"p", 1, algorithm, START + ms) for ms in (300, 0)] == [ADMITTED, REFUSED]
+    asked = [pipes.check(b"p", 2, algorithm, START + ms) for ms in (later, 0, 0, later)]
+    assert asked == [ADMITTED, ADMITTED, REFUSED, REFUSED]
 
 
 def test_unused_pipes_go():
@@ -259,7 +265,7 @@ def test_files_are_laid_out_as_those_of_released_servers():
 
 
 def test_a_file_comes_back(tmp_path):
-    path, timing = str(tmp_path / "limits.table"), TIMING._replace(expire_time=90_000)
+    path, timing = str(tmp_path / "limits.table"), Timing(2_000, 1_000, 100, False, 90_000)
     pipes = Pipes.create(path, 8, timing, seed=7)
     pipes.check(b"p", 1, SBT, START)
     pipes.arena.close()
@@ -275,6 +281,8 @@ def test_a_second_ends_as_gradually_as_its_requests_may_have_come():
         for ms in (0, 999, 1_000, 1_050, 1_099)
     ]
     assert passed == [5, 0, 0, 2, 2]
+    odd = make(timing=Timing(window_size=3_000, slot_period=150))
+    assert sum(odd.check(b"p", 9, SECOND, 3_000 + ms) for ms in [0] * 9 + [999]) == 9
 
 
 def test_a_pipe_that_is_declared_again_has_what_was_said_last():
@@ -347,6 +355,8 @@ def test_what_other_nodes_admit_counts(algorithm):
     assert dump is not None
     assert (dump.pipe.counter, dump.remote) == (5, {2: 5, 3: 1})
     assert dump.slots == ([*[0] * 9, 5] if algorithm == SBT else [])
+    assert accept(pipes, 2, 1 << 16, START + 300)  # more than all may, and by a later clock
+    assert pipes.check(b"p", 60_000, algorithm, START) == REFUSED
 
 
 def test_a_silent_node_is_forgotten_after_ten_seconds():
@@ -418,6 +428,7 @@ def test_a_long_name_is_shortened_to_the_same_on_every_node():
         pipes.check(name, 5, SBT, START)
     assert pipe_view.own_counts(one, START) == pipe_view.own_counts(other, START)
     [(told, _)] = pipe_view.own_counts(one, START)
+    assert told == name[:47] + b"~7a5f6d06de678ce3", "and by released versions"
     assert pipe_view.accept(other, told, 2, 1, 4, START)
     assert other.check(name, 5, SBT, START) == REFUSED
 
