@@ -7,6 +7,7 @@ import pytest
 
 from proxy.errors import ShmError
 from proxy.limits.bounds import CLUSTER_TAGS, CLUSTERS
+from proxy.shm import layout
 from proxy.shm.arena import Arena
 from proxy.shm.cluster_page import ClusterPage
 from proxy.shm.gateway_table import REGISTERED_AS, TRIED, GatewayTable
@@ -14,7 +15,7 @@ from proxy.shm.named_words import NamedWords
 from proxy.shm.process_table import ProcessRow, ProcessTable
 from proxy.shm.shards import Shards
 from proxy.shm.timed_runs import TimedRuns
-from proxy.shm.worker_table import WorkerCommand, WorkerPhase, WorkerTable
+from proxy.shm.worker_table import PLACES, WorkerCommand, WorkerPhase, WorkerTable
 from tests.shm.shm_family import deaths, run
 
 
@@ -36,6 +37,17 @@ def test_a_row_is_claimed_beats_and_is_released():
     assert slots.total(0) == 5, "its successor goes on from there"
 
 
+def test_the_first_row_and_the_last_serve_and_a_name_may_be_cut_amidst_a_letter():
+    slots = ProcessTable.create(None, 2, 1)
+    for row in range(2):
+        slots.claim(row, 7 + row, "worker", 100, "1.0", "/" + "ü" * 20 + "x")
+    assert slots.pids() == {0: 7, 1: 8}
+    assert [row.folder for row in slots.live()] == ["\ufffd" + "ü" * 19 + "x"] * 2
+    for value in (-5, 3 << 30, 1 << 40):
+        slots.counters(1).set(0, value)
+        assert (slots.counters(1).get(0), slots.total(0)) == (value, value)
+
+
 def test_a_successor_knows_what_sockets_had_dropped_before():
     """Less than nothing, where the kernel counts anew."""
     workers = WorkerTable.create()
@@ -51,10 +63,11 @@ def test_a_successor_knows_what_sockets_had_dropped_before():
 def test_who_comes_next_to_a_place_finds_nothing_of_the_last():
     workers = WorkerTable.create()
     workers.enter(3, 1, WorkerCommand.SERVE)
-    workers.reach(3, WorkerPhase.DRAINING, live=9)
-    assert (workers.phase(3), workers.live(3)) == (WorkerPhase.DRAINING, 9)
-    workers.leave_listeners(3, 0b101)
-    version = workers.announce()
+    workers.reach(3, WorkerPhase.DRAINING, live=90_000)
+    assert (workers.phase(3), workers.live(3)) == (WorkerPhase.DRAINING, 90_000)
+    workers.leave_listeners(3, 1 << 63 | 1)
+    assert workers.listeners(3) == 1 << 63 | 1
+    assert [version := workers.announce() for _ in range(300)] == [*range(1, 301)]
     workers.enter(3, 2, WorkerCommand.PREPARE)
     assert (workers.generation(3), workers.ordered(3)) == (2, WorkerCommand.PREPARE)
     assert (workers.phase(3), workers.seen(3)) == (WorkerPhase.BEGINNING, version)
@@ -72,6 +85,12 @@ def test_who_serves_calls_and_who_keeps_some():
     workers.order(WorkerCommand.DRAIN, WorkerCommand.GONE)
     workers.announce()
     assert (len(workers.at_work()), workers.draining()) == (3, [])
+    workers.arena.put_u32(layout.HEADER_BYTES, 0xFFFF_FFFF)  # the version
+    workers.enter(PLACES - 1, 1, WorkerCommand.DRAIN)
+    assert (workers.announce(), workers.draining()) == (0, [PLACES - 1])
+    for place in (-1, PLACES):
+        with pytest.raises(ShmError, match="no place"):
+            workers.order(place, WorkerCommand.SERVE)
 
 
 def test_children_count_in_their_own_rows_and_anybody_sums():
@@ -114,6 +133,7 @@ def test_a_row_or_counter_that_is_not_there_is_an_error():
         lambda: slots.counters(0).add(2),
         lambda: slots.counters(0).get(2),
         lambda: ProcessTable.create(None, 0, 1),
+        lambda: ProcessTable.create(None, 1, 0),
     ):
         with pytest.raises(ShmError):
             access()
@@ -137,6 +157,8 @@ def test_counters_go_on_in_a_further_file():
     assert (slots.totals(), slots.columns) == ([1, 3, 0, 0, 9], 5)
     with pytest.raises(ShmError):
         counters.add(5)
+    further.further = ProcessTable.create(None, 4, 1)  # after one more upgrade
+    assert slots.totals() == [1, 3, 0, 0, 9, 0]
 
 
 def test_the_first_run_by_the_clock_is_due_however_young_the_machine_is():
@@ -174,6 +196,8 @@ def test_slots_in_a_file_come_back(tmp_path):
     path = str(tmp_path / "slots")
     slots = ProcessTable.create(path, 2, 9, boot_id=b"boot")
     slots.counters(1).add(8, 3)
+    with pytest.raises(ShmError, match="in use"):
+        ProcessTable.attach(path)
     slots.arena.close()
     assert ProcessTable.attach(path).totals() == [0] * 8 + [3]
 
@@ -188,15 +212,16 @@ def test_every_shard_has_a_worker_and_all_have_about_as_many():
         assert set(owners) == set(workers)
         assert max(owners.values()) - min(owners.values()) <= 1
         assert shards.owner(0xFFFFFFFF) == shards.owner(1023)
-    assert [before.owner(shard) for shard in range(4)] == [0, 1, 0, 1]
+    assert [before.owner(shard) for shard in range(1024)] == [0, 1] * 512
 
 
 def test_a_shard_can_be_moved_and_comes_back_from_a_file(tmp_path):
     path = str(tmp_path / "shards")
     shards = Shards.create(path, 2)
     shards.move(7, 1000)
-    with pytest.raises(ShmError, match="no shard 1024"):
-        shards.move(1024, 0)
+    for shard in (-1, 1024):
+        with pytest.raises(ShmError, match=f"no shard {shard}"):
+            shards.move(shard, 0)
     shards.arena.close()
     again = Shards.over(Arena.own(path))
     assert (again.owner(7), again.owner(1031), again.count) == (1000, 1000, 1024)

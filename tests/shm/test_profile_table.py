@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import chain
 
 import pytest
 
 from proxy.errors import LockTimeout, ShmError, TableFull
+from proxy.shm.arena import fold
 from proxy.shm.group_counts import GroupCounts
 from proxy.shm.in_parts import in_parts
 from proxy.shm.profile_table import COUNT_AT, GROUP_BYTES, ProfileTable
 from tests.shm.shm_family import deaths, killed_at, together
 
-KEY = b"caller\0alice"
+KEY = b"caller\0alice25"  # of the last stripe, and the last of 256 groups
 NOW = 1000
 
 
@@ -66,7 +67,7 @@ def test_join_leave_size():
     for may_be_in in (False, True):
         assert not table.join(KEY, did(5), 7, 5, NOW, may_be_in)
     assert table.join(KEY, did(4), 7, 5, NOW, True), "it is one already"
-    assert [table.counts(prefix, NOW) for prefix in (b"caller\0", b"callee")] == [[(KEY, 5, 0)], []]
+    assert [table.counts(prefix, NOW) for prefix in (b"caller\0", b"alice")] == [[(KEY, 5, 0)], []]
     assert table.size(KEY, NOW) == 5
     assert table.size(b"caller\0bob", NOW) == 0
     assert sorted(table.list_members(KEY)) == [did(number) for number in range(5)]
@@ -141,10 +142,70 @@ def test_full_tables_refuse_and_keep_what_they_have():
         table.leave(b"all\0", did(number), NOW)
     values = until_full(lambda number: table.accept(b"v\0%d" % number, 2, 1, 1, NOW + 10, NOW))
     assert len(groups(table)) == values
-    with pytest.raises(ShmError):
-        table.join(b"x" * 129, did(1), 0, 0, NOW)
-    with pytest.raises(ShmError):
-        table.join(KEY, b"short", 0, 0, NOW)
+
+
+def test_keys_are_told_apart_and_have_1_to_128_bytes():
+    table = ProfileTable.create(None, 256, 128, seed=7)
+    assert (table.groups, table.members) == (256, 128)
+    keys = [b"p\x00026765", b"p\x00047747", b"x" * 128]
+    assert table.hash_of(keys[0]) == table.hash_of(keys[1])
+    for key in keys:
+        assert table.join(key, did(1), 0, 1, NOW)
+    taken_over = ProfileTable.over(table.arena)
+    assert sorted(groups(taken_over)) == [(key, 1, 0) for key in keys]
+    assert taken_over.join(keys[0], did(2), 0, 0, NOW)
+    assert [table.leave(key, did(2), NOW) for key in keys[::-1]] == [False, False, True]
+    for key, member in ((b"x" * 129, did(1)), (b"", did(1)), (KEY, b"short")):
+        with pytest.raises(ShmError, match="bytes"):
+            table.join(key, member, 0, 0, NOW)
+
+
+def by_place(names: Iterable[bytes], hash_of: Callable[[bytes], int], places: int) -> list[bytes]:
+    """One that wants each place but the last, and one that gets there from the first."""
+    wanting = [[] for _ in range(places)]
+    for name in names:
+        wanting[hash_of(name) % places].append(name)
+    return [*(each[0] for each in wanting[:-1]), wanting[0][1]]
+
+
+def test_every_place_of_a_group_serves_and_is_swept():
+    table = ProfileTable.create(None, 10, 512)
+    keys = by_place((b"p\0%d" % number for number in range(4_000)), table.hash_of, 256)
+    for key in keys:
+        assert table.join(key, did(1), 0, 0, NOW)
+        assert table.accept(key, 2, 1, 2, NOW + 1, NOW)
+    assert mend(table).count(keys[-1]) == 1
+    for key in keys[0], keys[-1]:
+        assert (table.has(key), table.size(key, NOW), table.list_members(key)) == (1, 3, [did(1)])
+    assert all(table.leave(key, did(1), NOW) for key in keys)
+    swept = [(table.mend_groups(at, 100, NOW + 1), len(groups(table))) for at in (0, 100, 200)]
+    assert swept == [(100, 156), (200, 56), (0, 0)]
+
+
+def test_every_place_of_a_member_serves():
+    table, hash32, now = ProfileTable.create(None, 10, 10), 0xFFFF_FFFF, 1_800_000_000
+    dids = by_place(map(did, range(2_000)), lambda each: fold(each, 255), 128)
+    for each in dids * 2:
+        assert table.join(KEY, each, hash32, 0, now, True)
+    assert [*chain(*in_parts(table.rows, 1))] == [
+        (place, KEY, each, hash32, now) for place, each in enumerate(dids)
+    ]
+    assert not any(map(table.mend_member, range(128))), "they are members"
+    assert table.leave(KEY, dids[0], now)
+    assert table.join(b"other", dids[0], 0, 0, now)  # in the same place
+    assert [table.leave(KEY, each, now) for each in dids] == [False] + [True] * 127
+
+
+def test_a_group_goes_at_once_with_the_last_count_of_another_node():
+    table = ProfileTable.create(None, 10, 10)
+    found = []
+    for incarnation, count in ((6, 0), (6, 3), (6, 0), (1, 2)):
+        assert table.accept(KEY, 2, incarnation, count, NOW + 10, NOW)
+        found.append(groups(table))
+    assert found == [[], [(KEY, 0, 3)], [], [(KEY, 0, 2)]]
+    for count in (4, 5):  # another in its place
+        assert table.accept(KEY, 3, 1, count, NOW + 20, NOW + 10)
+    assert table.size(KEY, NOW + 10) == 5
 
 
 OPERATIONS: dict[str, tuple[int, Callable[[ProfileTable], object]]] = {

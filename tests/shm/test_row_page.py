@@ -27,20 +27,30 @@ def test_a_list_is_read_as_published(tmp_path):
         page.publish(0, rows)
         assert (page.generation(0), page.read(0)) == (generation, (generation, rows))
     page.publish(1, NEW)
+    with pytest.raises(ShmError, match="in use"):
+        RowPage.attach(path)
     page.close()
     again = RowPage.attach(path)
     assert again.read(0) == (4, [])
     assert again.read(1) == (1, NEW)
-    with pytest.raises(ShmError, match="no list"):
-        again.read(3)
+    for number in (-1, 3):
+        with pytest.raises(ShmError, match="no list"):
+            again.read(number)
     again.close()
 
 
 def test_what_does_not_fit_leaves_the_old_list():
+    page = RowPage.create(None, 1, 60)
+    page.publish(0, [[b"x" * 52]])
+    with pytest.raises(ShmError, match="room is for 64"):
+        page.publish(0, [[b"x" * 53]])
+    assert page.read(0) == (1, [[b"x" * 52]])
+
+
+def test_generations_begin_anew_in_the_other_half_and_never_with_none():
     page = RowPage.create(None, 1, 64)
+    page.arena.put_u32(4096 + 48, 0xFFFF_FFFE)
     page.publish(0, OLD)
-    with pytest.raises(ShmError, match="room is for"):
-        page.publish(0, [[b"x" * 64]])
     assert page.read(0) == (1, OLD)
 
 

@@ -123,3 +123,32 @@ def test_impossible_tables_are_refused():
             Sources.create(None, 64, **wrong)
     with pytest.raises(ShmError):
         Sources.create(None, 0, unit=1, density=1)
+
+
+def test_who_takes_the_table_over_goes_on_counting():
+    sources = Sources.create(None, 4_096, unit=1_000, density=300, seed=0x1234_5678_9ABC)
+    source = source_of("192.0.2.1")
+    assert {sources.note(source, START) for _ in range(300)} == {GO_ON}
+    assert Sources.over(sources.arena).note(source, START) == OVER
+
+
+@pytest.mark.parametrize("step", [1, 1 << 32], ids=["neighbours", "far apart"])
+def test_every_place_can_hold_a_ban(step):
+    sources, first = make(capacity=128), source_of("2001:db8::")
+    for number in range(1_000):
+        assert sources.keep_out(first + step * number, START + 1 + number, START)
+    assert len(sources.banned(START)) == 128
+
+
+def test_a_ban_from_elsewhere_displaces_who_sends_least_and_no_ban():
+    """Also on a machine that has only just started."""
+    sources = make(density=999)
+    banned, busy, quiet, known, new = colliding(sources, 5)
+    sources.keep_out(banned, 150, 0)
+    for source, count in ((busy, 256), (quiet, 200), (known, 999)):
+        for _ in range(count):
+            sources.note(source, 0)
+    for source in (known, new):
+        assert sources.keep_out(source, 9_000, 0)
+    assert sorted(sources.banned(0)) == [(banned, 150), (known, 9_000), (new, 9_000)]
+    assert [sources.ban(source, 1) for source in (busy, quiet)] == [True, False]
