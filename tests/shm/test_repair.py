@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+import shutil
+
 import pytest
 
+from proxy.errors import ShmError, TableFull
+from proxy.shm import layout
 from proxy.shm.answer_table import AnswerTable
 from proxy.shm.attach import FileTable
 from proxy.shm.destination_table import DestinationTable
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.location_table import LocationTable
-from proxy.shm.repair import check
+from proxy.shm.repair import check, examine, scavenge
 from proxy.shm.script_records import ScriptRecords
+from proxy.shm.shards import Shards
+from tests.shm.shm_family import colliding, end, holding, run
+from tests.shm.test_table import fill, put, restarted, slot_of
 
 pytestmark = pytest.mark.usefixtures("small_files")
+LARGEST = len(layout.SLOT_SIZES) - 1  # the class of slots that take a whole page
 
 
 @pytest.mark.parametrize(
@@ -24,3 +32,128 @@ def test_every_kind_of_table_can_be_checked(tmp_path, kind):
     report = check(table.arena.path)
     assert (report.kind, report.records, report.faults) == (kind.KIND.decode(), 1, [])
     table.close()
+
+
+def test_a_file_that_is_no_table_of_records_is_not_checked(tmp_path):
+    Shards.create(str(tmp_path / "shards"), 1)
+    with pytest.raises(ShmError, match="holds something else"):
+        check(str(tmp_path / "shards"))
+
+
+@pytest.mark.parametrize(("word", "value"), [(4, 0), (4, 2), (8, 2)])  # records, units
+def test_a_check_beside_a_server_names_a_stripe_that_counts_wrongly(table, word, value):
+    (key,) = colliding(table, 1, 63)
+    put(table, key, b"record")
+    table.arena.put_u32(table.stripe_at(63) + layout.BESIDE_LOCK + word, value)
+    assert check(table.arena.path).faults == ["stripe 63 counts other records than it has"]
+    put(table, key, None)
+
+
+def test_a_free_list_that_leads_to_a_smaller_slot_is_named_and_made_anew(table):
+    small, large = colliding(table, 2)
+    put(table, small, b"small")
+    free = slot_of(table, small) + 128
+    table.arena.put_u32(table.slabs.lock_of(LARGEST, 1) + layout.BESIDE_LOCK, free >> 5)
+    assert examine(table).faults == [f"a free list of 65536 leads to {free}, which is not free"]
+    assert check(shutil.copy(table.arena.path, table.arena.path + "2")).ok, "a start renews lists"
+    put(table, large, b"x" * 65_000)
+    assert (examine(table).faults, table.read(large)) == ([], b"x" * 65_000)
+
+
+def test_slots_begin_only_where_a_sound_word_says_so(table):
+    slabs, first, page = table.slabs, table.slabs.pages_at, layout.PAGE_BYTES
+    put(table, *colliding(table, 1), bytes(100))
+    word = table.arena.u32(slabs.table_at)
+    assert word == 0x5A_A6_01_02, "list 1 of the second size, as released servers write it"
+    for beside in (-4, 4 * slabs.page_count):
+        table.arena.put_u32(slabs.table_at + beside, word)
+    places = (0, 408 * 160, 409 * 160, 32, page, 408 * 160 - page, slabs.page_count * page)
+    assert [slabs.slot_size(first + at) for at in places] == [160, 160, 0, 0, 0, 0, 0]
+    for damaged in (word ^ 1 << 16, 0x5A_A3_04_02, 0x5A_82_01_26):  # check, list, size
+        table.arena.put_u32(slabs.table_at, damaged)
+        assert (slabs.slot_size(first), slabs.page_class(0)) == (0, -1)
+
+
+def test_what_dead_writers_have_claimed_is_found_and_taken_back_part_by_part(table):
+    table.arena.lock_wait_ns = 0
+    table.arena.put_u32(table.slabs.hint_at, 1)  # a page of nobody lies before them
+    for hash32 in range(4):
+        table.slabs.take(65_000, hash32, 0)
+    pid = holding(lambda: table.acquire(3))
+    try:
+        copy = shutil.copy(table.arena.path, table.arena.path + "2")
+        assert check(copy).leaked == 4, "it waits for no lock of a server that is gone"
+        found = [scavenge(table, 1) for _ in range(9)]
+    finally:
+        end(pid)
+    assert (max(found), sum(found), examine(table).leaked) == (1, 3, 1)
+
+
+@pytest.mark.parametrize("link", [None, 0xFFFF_FFF0], ids=["to itself", "out of the file"])
+def test_the_scavenger_and_a_walk_get_past_a_broken_chain(table, link):
+    (key,) = colliding(table, 1)
+    put(table, key, b"record")
+    table.slabs.take(100, 5, 0)
+    at = slot_of(table, key)
+    table.arena.put_u32(at + layout.NEXT, link or at >> 5)
+    table.arena.put_u32(table.bucket_at(9), 0xFFFF_FFF0)
+    assert scavenge(table, 1_000_000) == 1
+    assert table.due(0, 0, 99) == ([], 0)
+    table.arena.put_u32(table.bucket_at(9), 0xFFFF_FFF0)
+    assert table.scan(0, 99)[0] == ([(key, b"record")] if link else [])
+
+
+def test_a_walk_cuts_out_a_record_that_is_longer_than_its_slot(table):
+    keys = colliding(table, 2)
+    for key in keys:
+        put(table, key, b"record")
+    table.arena.put_u32(slot_of(table, keys[1]) + layout.PAYLOAD_LENGTH, 128)
+    assert table.in_bucket(5) == [(keys[0], b"record")]
+
+
+def test_a_quick_count_that_is_too_low_is_put_right_by_the_scavenger(make_table):
+    table = make_table(3)
+    put(table, b"alice", b"record")
+    table.arena.put_u64(layout.OWN_WORDS + 8, 0)
+    scavenge(table, 1_000_000)
+    assert fill(table, b"record") == 2
+
+
+def test_empty_pages_go_back_only_when_none_is_left_and_not_from_under_the_living(make_table):
+    table = make_table(1_000)
+    slabs = table.slabs
+    for payload in (bytes(65_000), None):
+        put(table, b"0", payload)
+    assert slabs.release_pages() == 0
+    for number in range(fill(table, bytes(65_000))):
+        put(table, b"%d" % number, None)
+    assert run(lambda: slabs.acquire(LARGEST, 0)) == 0
+    pid = holding(lambda: slabs.acquire(LARGEST, 1))
+    try:
+        released = slabs.release_pages()
+    finally:
+        end(pid)
+    kept = (table.used_bytes - slabs.pages_at) // layout.PAGE_BYTES
+    words = {table.arena.u32(slabs.table_at + 4 * page) for page in range(slabs.page_count)}
+    assert ({word >> 8 & 0xFF for word in words if word}, table.repairs) == ({1}, 1)
+    assert released == slabs.page_count - kept
+    table.arena.put_u32(slabs.hint_at, slabs.page_count)  # as by one who was looking just then
+    assert slabs.release_pages() == kept
+    table.arena.put_u32(slabs.hint_at, slabs.page_count)
+    assert slabs.release_pages() == 0
+    put(table, b"alice", b"finds a page")
+
+
+def test_a_record_that_grows_leaves_larger_ones_their_last_slot(make_table):
+    table = make_table(1_000)
+    small = [b"small%d" % number for number in range(9)]
+    for key in small:
+        put(table, key, b"record")
+    stored = fill(table, bytes(30_000))
+    for key in small:
+        with pytest.raises(TableFull):
+            put(table, key, bytes(30_000))
+    for number in range(0, stored, 2):
+        put(table, b"%d" % number, bytes(30_001))
+    report = examine(restarted(table))
+    assert report.free + report.records == report.slots

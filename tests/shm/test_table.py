@@ -42,14 +42,14 @@ def restarted(table: LocationTable) -> LocationTable:
 def test_a_record_from_its_first_commit_to_its_last(table):
     """And so again: in the same slot it has another stamp."""
     stamp, stamps = 0, set()
-    for payload, expires_at, units in [(b"one", 50, 2), (b"two" * 300, 60, 3), (None, 0, 0)] * 20:
+    for payload, expires_at, units in [(b"one", 50, 2), (b"two" * 300, 60, 3), (None, 0, 0)] * 300:
         assert table.commit(b"alice", stamp, payload, expires_at, units)
         found, stamp = table.snapshot(b"alice")
         assert (found, table.expires_at(b"alice")) == (payload, expires_at)
         assert (table.count, table.units) == (payload is not None, units)
         assert stamp == (table.committed if payload else 0)
         stamps.add(stamp)
-    assert len(stamps) == 41
+    assert len(stamps) == 601
     assert not table.commit(b"alice", max(stamps), b"three", 1, 1), "that one has gone"
     assert table.commit(b"alice", 0, None, 0, 0), "there is none to delete"
     assert table.count == 0
@@ -63,12 +63,14 @@ def test_keys_with_the_same_hash_are_two(table):
     assert [table.read(one), table.read(other)] == [one, other]
 
 
-@pytest.mark.parametrize("size", [0, 1, 63, 64, 300, 4096, 60_000, 65_536 - 40 - 5])
+@pytest.mark.parametrize("size", [0, 1, 83, 84, 300, 4096, 60_000, 65_536 - 40 - 5])
 def test_payloads_of_every_size_come_back(table, size):
     payload = os.urandom(size)
     put(table, b"alice", payload)
     assert table.snapshot(b"alice")[0] == payload
+    assert table.scan(0, 99) == ([(b"alice", payload)], 0)
     assert examine(table).faults == []
+    assert table.used_bytes == table.slabs.pages_at + layout.PAGE_BYTES * (1 + (size > 32_768))
 
 
 def test_a_record_too_large_for_any_slot_is_refused(table):
@@ -143,13 +145,16 @@ def test_a_slot_of_a_page_given_anew_has_no_stamp_of_old(make_table):
     stamps = set()
     for _ in range(5):
         stored = fill(table, bytes(9_000))
+        for _ in range(20):  # two slots are used more often than the others
+            stamps.add(table.snapshot(b"0")[1])
+            put(table, b"0", bytes(9_000))
         stamps |= (fresh := {table.snapshot(b"%d" % number)[1] for number in range(stored)})
         assert len(fresh) == stored
         for number in range(stored):
             put(table, b"%d" % number, None)
         scavenge(table)
         assert table.slabs.page_class(0) < 0
-    assert len(stamps) == 5 * stored
+    assert len(stamps) == 5 * (stored + 20)
 
 
 def test_running_out_of_pages_keeps_what_there_is(make_table):
@@ -159,8 +164,9 @@ def test_running_out_of_pages_keeps_what_there_is(make_table):
     assert table.used_bytes == table.file_bytes, "every page has served"
     for number in range(stored):
         assert table.snapshot(b"%d" % number)[0] == bytes(30_000)
-    put(table, b"0", None)
-    put(table, b"another", bytes(29_000))
+    for name, size in ((b"0", 29_000), (b"1", 28_000), (b"2", 10)):  # a larger slot will do
+        put(table, name, None)
+        put(table, b"for " + name, bytes(size))
     report = examine(table)
     assert (report.ok, report.leaked, report.free + report.records) == (True, 0, report.slots)
 
@@ -190,6 +196,32 @@ def test_every_way_through_a_table_meets_each_record_once(make_table, limit):
     for now in (99, last):
         due = chain(*in_parts(partial(table.due, now), limit))
         assert sorted(due) == sorted(keys[bucket] for bucket in range(last - now, last + 1))
+
+
+def test_a_part_of_a_walk_is_short_also_where_buckets_are_empty(make_table):
+    table = make_table(4_096)
+    keys = colliding(table, 2, 0) + colliding(table, 1, 1)
+    for key in keys:
+        put(table, key, b"v")
+    first = [(keys[1], b"v"), (keys[0], b"v")]
+    assert (table.scan(0, 1), table.in_bucket(0), table.scan_stripe(0)) == (
+        (first, 1),
+        first,
+        first,
+    )
+    for found, cursor in (table.scan(2, 1), table.due(100, 2, 1)):
+        assert (found, 2 < cursor < 2_048) == ([], True)
+
+
+def test_each_kind_of_commit_says_where_it_was_noted(table):
+    table.note_changes(ChangeRing.create(), 5)
+    noted = [table.changed_at]
+    for payload in (b"one", b"two", None):
+        put(table, b"alice", payload)
+        noted.append(table.changed_at)
+    assert noted == sorted({*noted})
+    table.touch(1 << 40)
+    assert table.arena.u64(layout.OWN_WORDS + 32) == 1 << 40, "where earlier versions look"
 
 
 def test_the_earliest_record_is_found_amidst_its_bucket(table):

@@ -17,10 +17,10 @@ from typing import Any
 
 import pytest
 
-from proxy.errors import LockTimeout
+from proxy.errors import LockTimeout, TableFull
 from proxy.limits.algorithms import SBT, SECOND, TAILDROP
 from proxy.shm import slabs
-from proxy.shm.arena import Arena
+from proxy.shm.arena import BUSY, Arena
 from proxy.shm.change_reader import PATIENCE_MS, ChangeReader, change_of
 from proxy.shm.changes import ChangeRing
 from proxy.shm.event_file import SMALLEST
@@ -44,7 +44,8 @@ from proxy.shm.row_page import RowPage
 from proxy.shm.sources import Sources
 from proxy.shm.timed_runs import TimedRuns
 from proxy.shm.worker_table import WorkerCommand, WorkerTable
-from tests.shm.shm_family import spawn, wait
+from tests.shm.shm_family import run, spawn, wait
+from tests.shm.test_table import fill
 
 pytestmark = pytest.mark.skipif(slabs.__file__.endswith(".so"), reason="needs --pure")
 
@@ -196,6 +197,46 @@ def test_who_is_always_overtaken_reads_as_a_writer_does(found):
     use(found, Overtaken(found.arena, (), 0))
     assert (found.snapshot(b"alice"), scan(found)) == expected
     assert found.snapshot(b"bob") == (None, 0)
+
+
+class Crowded(Interrupted):
+    """An arena whose user gets a lock only by waiting for it."""
+
+    def try_lock(self, at: int) -> int:
+        return BUSY
+
+
+def test_who_finds_every_list_busy_waits_for_each_before_the_table_is_full(tmp_path):
+    table = LocationTable.create(str(tmp_path / "table"), 1_000, seed=7)
+    arena, payload = table.arena, bytes(30_000)
+    stored = fill(table, payload)
+    for number in range(stored):
+        put(table, b"%d" % number, None)
+    size_class = table.slabs.page_class(0)
+    assert run(lambda: [table.slabs.acquire(size_class, each) for each in range(4)]) == 0
+    use(table, Crowded(arena, (), 0))
+    assert fill(table, payload) == stored
+    for _ in range(4):  # the last slot of each list; none can be given back
+        put(table, b"0", payload)
+    with pytest.raises(TableFull):
+        put(table, b"0", payload)
+    use(table, arena)
+    assert (scavenge(table, 1_000_000), table.repairs) == (4, 4)
+
+
+def test_what_is_written_during_a_check_is_not_taken_for_leaked(found):
+    """One record comes after the chains were looked at, another also goes after the lists were."""
+    acquire = found.slabs.acquire
+
+    def acquire_late(size_class: int, free_list: int) -> int:
+        if free_list == 0 and size_class < 2:
+            put(found, b"bob", None if size_class else OLD)
+            put(found, b"%d" % size_class, OLD * (1 + 9 * size_class))
+        return int(acquire(size_class, free_list))
+
+    found.slabs.acquire = acquire_late
+    report = examine(found)
+    assert (report.faults, report.leaked) == ([], 0)
 
 
 @pytest.mark.parametrize("story", ["it is linked", "it is free", "another record has it"])
