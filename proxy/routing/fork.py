@@ -218,7 +218,7 @@ class Fork(BranchUser):
     def located(self, branch: Branch, located: Located) -> None:
         """A branch knows where to go, or that it cannot be known."""
         now = self.worker.now
-        if self.final_status:  # not an INVITE, whose other branches would have been closed
+        if self.final_status or branch.given_up:  # an INVITE's would have been closed
             self.close(branch, 487, None, now)
         elif located.targets:
             branch.addresses = located.targets
@@ -672,7 +672,6 @@ class Fork(BranchUser):
 
     def write_off(self, branch: Branch, now: float) -> None:
         """Wait no longer for a branch; what rings is cancelled, and a 2xx still gets through."""
-        self.reason = b""
         branch.written_off = branch.given_up = True
         branch.status = 408
         self.open -= 1
@@ -687,7 +686,10 @@ class Fork(BranchUser):
             self.worker.layer.abandon(client)
 
     def cancel_open(self, now: float) -> None:
-        """CANCEL every branch that has no final answer (§16.7 step 10)."""
+        """CANCEL every branch that has no final answer (§16.7 step 10).
+
+        Only an INVITE can be; of other requests no further address or flow is tried (step 5).
+        """
         if self.invite:
             unheard = False
             for branch in list(self.branches):
@@ -697,6 +699,9 @@ class Fork(BranchUser):
             if unheard and self.worker.tell_nodes is not None:  # others may have heard it
                 told = cancel_for(self.relay.message, MAX_FORWARDS, self.reason)
                 self.worker.tell_nodes(told)
+        else:
+            for branch in self.branches:
+                branch.given_up = True
 
     def on_timer_c(self, branch: Branch, now: float) -> None:
         """Timer C (§16.8): cancel a branch that rings for ever."""

@@ -414,6 +414,7 @@ class ServerRequest(Server):
         assert context is not None
         if not context.open:  # or this one joins the other
             self.tried = len(context.branches)
+            context.reason = b""  # why those before have stopped ringing
             for branch in context.branches:
                 if 300 <= branch.status < 400:
                     set_aside(branch)

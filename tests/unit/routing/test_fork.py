@@ -461,16 +461,26 @@ def test_the_next_address_of_a_name_has_its_turn_after_the_time_of_its_setting(t
     assert [{one.to for one in kit.advance(time)} for time in (1.6, 0.2)] == [{first}, {second}]
 
 
-@pytest.mark.parametrize("ending", ["cancel alice", "reply desk 603"])
+@pytest.mark.parametrize(
+    ("method", "ending"),
+    [
+        ("INVITE", "cancel alice"),
+        ("INVITE", "reply desk 603"),
+        ("MESSAGE", "reply desk 603 MESSAGE"),
+    ],
+)
 @pytest.mark.parametrize(
     ("contacts", "then"),
     [
         (["<sip:bob@two.example.net>"], "wait 40"),
+        (["<sip:bob@two.example.net>"], "reply bob 503 {}"),
         ([FLOW.format(3, 1), FLOW.format(2, 2)], "wait 40"),
-        ([FLOW.format(3, 1), FLOW.format(2, 2)], "reply bob 430"),
+        ([FLOW.format(3, 1), FLOW.format(2, 2)], "reply bob 430 {}"),
     ],
 )
-def test_no_other_way_to_a_phone_is_tried_when_the_call_is_over(tmp_path, contacts, then, ending):
+def test_no_other_way_to_a_phone_is_tried_when_all_is_over(
+    tmp_path, contacts, then, method, ending
+):
     flow = Flow(tmp_path)
     flow.run(["world names=two.example.net:192.0.2.2:5060+192.0.2.3:5060"])
     flow.run(["registered alice 192.0.2.1:5060", "registered desk 192.0.2.4:5060 user=bob"])
@@ -478,8 +488,40 @@ def test_no_other_way_to_a_phone_is_tried_when_the_call_is_over(tmp_path, contac
     for contact in contacts:
         flow.register("spare" if "192.0.2.3" in contact else "bob", contact=contact)
         flow.wait("1")
-    assert {line.split()[0] for line in flow.invite("alice", "bob")} == {"alice", "bob", "desk"}
-    assert not [line for line in flow.run([ending, then]) if "spare" in line]
+    sent = flow.request("alice", method, "sip:bob@example.com")
+    assert {line.split()[0] for line in sent if "Trying" not in line} == {"bob", "desk"}
+    assert not [line for line in flow.run([ending, then.format(method)]) if "spare" in line]
+    assert (603 if "603" in ending else 487) in [
+        one.status for one in flow.phones["alice"].received
+    ]
+
+
+def test_a_message_that_is_declined_for_all_goes_to_no_name_that_is_resolved_later(tmp_path):
+    flow = Flow(tmp_path)
+    flow.run(["world names=pc.example.net:192.0.2.2:5060 dns=waits", "phone bob 192.0.2.2:5060"])
+    flow.run(["registered alice 192.0.2.1:5060", "registered desk 192.0.2.4:5060 user=bob"])
+    flow.register("bob", contact="<sip:bob@pc.example.net>")
+    flow.run(["request alice MESSAGE sip:bob@example.com"])
+    assert flow.run(["reply desk 603 MESSAGE", "dns"]) == ["alice <- 603 Answer (MESSAGE)"]
+
+
+def test_who_rings_late_hears_why_it_is_over_though_he_was_not_waited_for(tmp_path):
+    kit = kit_of(tmp_path, "request.relay(request.lookup(), silence=2)")
+    _, declines, late = kit.request("INVITE", "sip:bob@example.com")
+    kit.answer(declines, 603)
+    assert kit.advance(2.1)[-1].line == "603 Answer"
+    (cancel,) = kit.answer(late, 180)
+    assert cancel.header("Reason") == 'SIP;cause=603;text="Decline"'
+
+
+@pytest.mark.parametrize("timeout", [5, None])
+def test_who_is_called_after_a_refusal_for_all_is_not_told_of_that(tmp_path, timeout):
+    then = f"request.relay([target_for('sip:box@192.0.2.9')], timeout={timeout})"
+    kit = kit_of(tmp_path, f"await request.relay(request.lookup()); {then}")
+    _, declines, rings = kit.request("INVITE", "sip:bob@example.com")
+    kit.answer(declines, 603)
+    kit.answer(kit.answer(rings, 486)[-1], 180)
+    assert {each.header("Reason") for each in kit.advance(182) if "CANCEL" in each.line} == {None}
 
 
 def test_a_refusal_that_crosses_an_answer_changes_nothing(tmp_path):
