@@ -154,6 +154,7 @@ class Sources:
         at = self._place_of(source)
         if at:
             self.arena.put_u64(at + _BAN, until_ms << 16 | self._tag(source))
+            self.arena.put_u64(at + _COUNT, 0)  # or it is never over again within this unit
         return at != 0
 
     def keep_out(self, source: int, until_ms: int, now_ms: int) -> bool:

@@ -49,8 +49,10 @@ def test_one_more_than_the_density_is_over_once(steps):
         assert sources.note(source, now) == (OVER if over else GO_ON)
 
 
-def test_a_ban_has_an_end_and_the_count_begins_anew():
-    sources = make()
+@pytest.mark.parametrize("unit", [1_000, 60_000])
+def test_a_ban_has_an_end_and_the_count_begins_anew(unit):
+    """Also where that is within the same unit of time."""
+    sources = Sources.create(None, 64, unit=unit, density=5)
     source = source_of("192.0.2.1")
     assert [sources.note(source, START) for _ in range(6)] == [GO_ON] * 5 + [OVER]
     assert sources.ban(source, START + 2_500)
