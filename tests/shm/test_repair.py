@@ -103,12 +103,15 @@ def test_the_scavenger_and_a_walk_get_past_a_broken_chain(table, link):
     assert table.scan(0, 99)[0] == ([(key, b"record")] if link else [])
 
 
-def test_a_walk_cuts_out_a_record_that_is_longer_than_its_slot(table):
-    keys = colliding(table, 2)
-    for key in keys:
+def test_a_walk_cuts_out_a_record_that_is_longer_than_its_slot(make_table):
+    table = make_table(2_048)  # two buckets to a stripe
+    keys = colliding(table, 2, 1_029)
+    for key in (*keys, *colliding(table, 1, 5)):
         put(table, key, b"record")
+    assert examine(table)[1:3] == (3, 3)
     table.arena.put_u32(slot_of(table, keys[1]) + layout.PAYLOAD_LENGTH, 128)
-    assert table.in_bucket(5) == [(keys[0], b"record")]
+    assert table.in_bucket(1_029) == [(keys[0], b"record")]
+    assert (table.count, examine(table).faults) == (2, [])
 
 
 def test_a_quick_count_that_is_too_low_is_put_right_by_the_scavenger(make_table):
