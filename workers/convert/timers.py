@@ -90,7 +90,7 @@ SERVERS: Final = frozenset(
 def _needs_no_message(body: str) -> bool:
     """Whether a function uses nothing but what the server has without a request."""
     code = _TOLD.sub(lambda found: "" if found[1] else found[0], body)
-    return all(found[1] in SERVERS for found in _USED.finditer(code)) and "request" not in code
+    return all(found[1] in SERVERS for found in _USED.finditer(code))
 
 
 def for_server(text: str) -> str:
