@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.limits.bounds import BRANCHES
 from proxy.registrar.lookup import target_for
+from proxy.routing.called_contact import target_reached
 from proxy.routing.fork_branch import best, merged_challenges, still_at, where_is
 from proxy.routing.server import Server
 from proxy.sip.message import parse
@@ -19,7 +20,7 @@ from proxy.sip.patching import response
 from proxy.sip.scanner import hash_call_id
 from tests.scenarios.flow import Flow
 from tests.unit.gateways.test_logins import by_callee
-from tests.unit.routing.bench import request, with_policy
+from tests.unit.routing.bench import registered, request, with_policy, world
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
 
@@ -200,6 +201,28 @@ def test_a_phone_that_names_the_host_that_it_has_registered_is_where_that_is(hos
     assert where_is(parse(response(request(), 200, b"OK", b"b", contact)), target, seen) == reached
 
 
+@pytest.mark.parametrize(
+    ("contact", "source", "path", "is_elsewhere"),
+    [
+        ("sip:bob@10.0.0.7:5060", "203.0.113.8:40001", "", True),
+        ("sip:bob@10.0.0.7:5060", "203.0.113.8:40001", "<sip:203.0.113.8:40001;lr>", False),
+        ("sip:bob@198.51.100.9:5060", "", "", False),  # it only answers from elsewhere
+    ],
+)
+def test_a_phone_is_where_it_answers_from_if_it_is_behind_a_nat_and_next_to_us(
+    tmp_path, contact, source, path, is_elsewhere
+):
+    seen, target = address("203.0.113.8:40001"), registered(world(tmp_path), contact, source, path)
+    answer = parse(response(request(), 200, b"OK", b"b", f"Contact: <{contact}>\r\n".encode()))
+    assert where_is(answer, target, seen) == seen.reach * is_elsewhere
+
+
+def test_a_phone_that_knows_its_host_but_not_its_port_is_where_it_was_reached():
+    seen, contact = address("203.0.113.8:40001"), b"sip:bob@203.0.113.8:5060"
+    answer = parse(response(request(), 200, b"OK", b"b", b"Contact: <%b>\r\n" % contact))
+    assert where_is(answer, target_reached(contact, seen.reach, b""), seen) == seen.reach
+
+
 def test_all_challenges_of_others_go_with_a_challenge_alone():
     lines = b"WWW-Authenticate: a\r\nWWW-Authenticate: b\r\nProxy-Authenticate: c\r\n"
     moved, one, other = (parse(response(request(), n, b"No", b"b", lines)) for n in (302, 401, 407))
@@ -311,6 +334,12 @@ def test_what_a_policy_drops_later_leaves_nothing(tmp_path, method):
     assert kit.world.left()[0] == 0
 
 
+def test_who_is_dropped_gets_no_100_while_the_policy_goes_on(tmp_path):
+    kit = with_policy(tmp_path, "await request.sleep(0.1); request.drop(); await request.sleep(9)")
+    kit.world.worker.trying_after = 0.2
+    assert kit.request("INVITE", "sip:bob@example.com") + kit.advance(10) == []
+
+
 def test_only_an_invite_is_cancelled(tmp_path):
     """RFC 3261 §9.1: whoever else has the message may read it."""
     kit = kit_of(tmp_path, "request.relay(request.lookup())")
@@ -319,13 +348,33 @@ def test_only_an_invite_is_cancelled(tmp_path):
     assert [each.line for each in kit.answer(quick, 200)] == ["200 Answer"]
 
 
-def test_who_hangs_up_is_told_that_and_not_that_somebody_was_busy(tmp_path):
+@pytest.mark.parametrize("is_heard", [True, False])
+def test_who_hangs_up_is_told_that_and_not_that_somebody_was_busy(tmp_path, is_heard):
     kit = kit_of(tmp_path, "request.relay(request.lookup())")
     _, busy, ringing = kit.request("INVITE", "sip:bob@example.com")
     kit.answer(busy, 486)
     kit.answer(ringing, 180)
     kit.hang_up()
-    assert [each.line for each in kit.answer(ringing, 487)][-1] == "487 Answer"
+    told = kit.answer(ringing, 487) if is_heard else kit.advance(32.1)
+    assert told[-1].line == ("487 Answer" if is_heard else "487 Request Terminated")
+
+
+def test_a_target_that_cannot_be_read_costs_the_others_nothing(tmp_path):
+    kit = kit_of(tmp_path, "request.relay([target_for('sip:a@b@c'), *request.lookup()])")
+    assert len(called(kit.request("INVITE", "sip:bob@example.com"))) == 2
+
+
+def test_as_many_targets_as_may_be_are_not_too_many(tmp_path):
+    targets = f"[target_for(f'sip:{{n}}@192.0.2.2') for n in range({BRANCHES})]"
+    kit = with_policy(tmp_path, f"request.relay({targets})")
+    assert (len(called(kit.request("INVITE", "sip:all@example.com"))), kit.log) == (BRANCHES, [])
+
+
+def test_an_answer_without_a_tag_gets_none_with_the_name_that_was_called(tmp_path):
+    kit = with_policy(tmp_path, "request.change_to(uri='sip:desk@example.com'); request.relay()")
+    invite = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
+    (ringing,) = kit.world.deliver(response(invite.message, 180, b"Ringing", b""), invite.to)
+    assert ringing.header("To") == "<sip:bob@192.0.2.2>"
 
 
 TWO_USERS = "for user in ('bob', 'carol'): request.relay(request.lookup(f'sip:{user}@example.com'))"
@@ -490,10 +539,9 @@ def test_no_other_way_to_a_phone_is_tried_when_all_is_over(
         flow.wait("1")
     sent = flow.request("alice", method, "sip:bob@example.com")
     assert {line.split()[0] for line in sent if "Trying" not in line} == {"bob", "desk"}
-    assert not [line for line in flow.run([ending, then.format(method)]) if "spare" in line]
-    assert (603 if "603" in ending else 487) in [
-        one.status for one in flow.phones["alice"].received
-    ]
+    sent = flow.run([ending, then.format(method), "wait 40"])
+    assert not [line for line in sent if "spare" in line]
+    assert flow.phones["alice"].received[-1].status == (603 if "603" in ending else 487)
 
 
 def test_a_message_that_is_declined_for_all_goes_to_no_name_that_is_resolved_later(tmp_path):
