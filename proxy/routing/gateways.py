@@ -308,7 +308,9 @@ async def bring(
             return False
         way.attempts.append((gateway, context.branches[-1]))
         context.unheeded = 183 if patience.next_after_183 else 0
-        if ringing is None and patience.ringing_within and request.method == "INVITE":
+        if ringing is not None:  # with our login, in the time that it had without
+            ringing.watched = context.branches[-1]
+        elif patience.ringing_within and request.method == "INVITE":
             ringing = Ringing(context, patience.ringing_within, others)
         outcome = await relayed
         branch = decisive(context, target)

@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 
 from proxy.gateways.gateway import Gateway
+from tests.unit.gateways.test_logins import challenge
 from tests.unit.routing.bench import with_policy
-from workers.testing.fake_worker import Sent
+from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
 
 POLICY = """
@@ -158,6 +159,25 @@ def test_who_comes_next_has_a_time_of_its_own(tmp_path: Path, says_no: bool) -> 
     assert went_on <= {*asked(kit.advance(0.5))}
 
 
+def test_a_gateway_that_lives_but_does_not_ring_is_not_tried_at_its_next_address(tmp_path):
+    members = {"north": {"uri": "sip:north.example"}, "south": {"uri": "sip:192.0.2.51"}}
+    kit = kit_of(tmp_path, members=members)
+    kit.world.names = {b"north.example": (address(NORTH), address("192.0.2.60:5060"))}
+    kit.answer(call(kit), 100)
+    assert asked(kit.advance(6.2)) == [(NORTH, "CANCEL"), (SOUTH, "INVITE")]
+
+
+def test_a_login_gives_a_gateway_no_more_time(tmp_path: Path) -> None:
+    north = {"uri": "sip:192.0.2.50", "username": "us", "password": "secret"}
+    members = {"north": north, "south": {"uri": "sip:192.0.2.51"}}
+    kit = kit_of(tmp_path, ", try_next={503}", members=members)
+    first = call(kit)
+    kit.advance(1)
+    kit.answer(kit.answer(first, 407, headers=challenge())[-1], 100)
+    assert asked(kit.advance(4.8)) == []
+    assert asked(kit.advance(0.4)) == [(NORTH, "CANCEL"), (SOUTH, "INVITE")]
+
+
 def test_a_message_need_not_ring(tmp_path: Path) -> None:
     kit = kit_of(tmp_path)
     (message,) = kit.request("MESSAGE", NUMBER)
@@ -180,3 +200,16 @@ def test_a_gateway_that_is_slow_to_ring_is_not_down(tmp_path: Path) -> None:
         south = kit.advance(6.2)[-1]
         kit.answer(invite, 487)
         kit.answer(south, 486)
+
+
+@pytest.mark.parametrize(("later_ms", "calls"), [(199, 1), (200, 0), (-1, 0)])
+def test_calls_are_counted_anew_after_a_while_or_when_the_clock_is_put_back(
+    tmp_path, later_ms, calls
+):
+    kit = kit_of(tmp_path)
+    worker = kit.world.worker
+    north = worker.gateways.gateway("north")
+    assert worker.gateways.calls_on(worker, "", north) == 0
+    kit.answer(call(kit), 486)
+    worker.set_time(worker.now, worker.wall_ms + later_ms)
+    assert worker.gateways.calls_on(worker, "", north) == calls
