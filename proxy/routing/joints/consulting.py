@@ -40,10 +40,13 @@ def consulted(
     """Where the sender of a REFER is in the call that it names; None: in none that we know."""
     call_id, one, other = call_replaced(joints.worker.signer, replaces)
     own = place_of(target_of(refer))
+    asked_in = joints.tracker.find(refer)
     for caller_tag, callee_tag in ((other, one), (one, other)):
         dialog = joints.open(key_of(call_id, caller_tag))
         if dialog is None or find_leg(dialog.payload, callee_tag) < 0:
             continue
+        if asked_in is not None and asked_in.key == dialog.key:  # nobody is joined with himself
+            return None
         record = dialog.record()
         leg = record.callee(callee_tag)
         if leg is None or leg.state == DialogState.DELETED or record.joined or record.plan:
