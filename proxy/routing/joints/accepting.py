@@ -270,7 +270,8 @@ def make_call(joints: Joints, dialog: Dialog, plan: Plan, user: User | None) -> 
         return None
     if plan.held:
         joints.acknowledge(moved, plan.held_as, plan.held)
-    transfer = joints.transfers[dialog.key] = Transfer(joints, dialog.key)
+    transfer = Transfer(joints, dialog.key)
+    transfer.take_up()
     if not plan.tries:  # else the INVITE may be on its way as it was
         plan.offered = offer_of(other, moved)
         transfer.note(offered=plan.offered)

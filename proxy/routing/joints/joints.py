@@ -293,7 +293,9 @@ class Joints(MovedCalls):
             return
         has_to_call = self.has_to_call(plan)
         if plan.step in (ASKING, MOVING, AGREEING) and not has_to_call:
-            transfer = self.transfers.setdefault(dialog.key, self.transfer(dialog.key))
+            if transfer is None:
+                transfer = Transfer(self, dialog.key)
+                transfer.take_up()
             transfer.note()
             transfer.go_on()
             return
@@ -304,7 +306,8 @@ class Joints(MovedCalls):
             self.transfer(dialog.key).note(tries=plan.tries + 1)
             self.resume(dialog, plan)
             return
-        transfer = self.transfers[dialog.key] = Transfer(self, dialog.key)
+        transfer = Transfer(self, dialog.key)
+        transfer.take_up()
         if plan.step == JOINING:
             transfer.connect_both()
         elif plan.step == JOINED:

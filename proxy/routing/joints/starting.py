@@ -34,7 +34,7 @@ from proxy.sip.uri import parse_uri, unescape_user
 if TYPE_CHECKING:
     from proxy.routing.core import ProxyCore
 
-ALIVE: Final = 3  # a timer, beside those of a transfer
+ALIVE: Final = 4  # a timer, beside those of a transfer
 ALIVE_S: Final = 1.0
 
 
@@ -133,7 +133,8 @@ def start(core: ProxyCore, dialog: Dialog, plan: Plan) -> None:
     wanted, here = parse(plan.refer), worker.identity.named(0, b"").partition(b";")[0]
     invite = with_values(wanted, {VIA: b"SIP/2.0/UDP %b;branch=%b" % (here, wanted.branch)})
     user, nowhere = payer(worker, wanted), address_of(b"127.0.0.1", 0)
-    started = joints.transfers[dialog.key] = Start(joints, dialog.key)
+    started = Start(joints, dialog.key)
+    started.take_up()
     call = call_from(worker, invite, nowhere, 0, user)
     Accepted(started, plan, invite, user, nowhere).begin(call)
     call.run(core.policy)

@@ -64,12 +64,13 @@ from proxy.routing.media.anchoring import Anchoring, caller_of, is_anchored
 from proxy.routing.media.music import play, stop
 from proxy.sip.description import description_of
 from proxy.sip.message import Message
+from proxy.transaction.states import State
 from proxy.transaction.timers import Timed
 
 if TYPE_CHECKING:
     from proxy.routing.server_request import ServerRequest
 
-LIMIT, AGAIN, FORGET = range(3)  # timers
+LIMIT, AGAIN, FORGET, WATCH = range(4)  # timers
 LIMIT_S: Final = 5.0  # for an answer to an offer; telephones hang up after 32 s (§13.3.1.4)
 PATIENCE_S: Final = 2.0  # for the answer to the last NOTIFY, before the BYE
 SUCCESS: Final = b"200 OK"
@@ -625,12 +626,32 @@ class Transfer(Timed):
             dialog.change(edit)
         self.retire()
 
+    def take_up(self) -> None:
+        """This worker is at it from here on."""
+        self.joints.transfers[self.key] = self
+        self.start_timer(WATCH)
+
+    def watch(self) -> None:
+        """Retire if the record of the call has gone before the last answer has come."""
+        if self.joints.transfers.get(self.key) is not self:
+            return
+        _, plan = self.opened()
+        server = None if self.call is None else self.call.server
+        if plan is None and (server is None or server.state > State.PROCEEDING):
+            self.retire()
+        else:
+            self.start_timer(WATCH)
+
     def retire(self) -> None:
         """Only repetitions come from here on."""
         self.joints.transfers.pop(self.key, None)
         self.call = None
+        self.start_timer(FORGET)
+
+    def start_timer(self, timer: int) -> None:
+        """Wait for as long as a transaction may last."""
         layer = self.worker.layer
-        layer.timers.start(self.worker.now, layer.transaction_timeout, self, FORGET)
+        layer.timers.start(self.worker.now, layer.transaction_timeout, self, timer)
 
     def fire(self, timer: int, now: float) -> None:
         """A moment that was waited for."""
@@ -638,6 +659,8 @@ class Transfer(Timed):
             self.move_again()
         elif timer == LIMIT and self.hold(lambda: None):
             self.end_interlude()
+        elif timer == WATCH:
+            self.watch()
         elif timer == FORGET:
             if self.invite is not None:
                 self.joints.home.hearers.pop(self.invite.branch, None)

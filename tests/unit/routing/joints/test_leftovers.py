@@ -1,7 +1,10 @@
 """Workers run for months without a garbage collector: nothing of a transfer stays in them."""
 
+import pytest
+
 from tests.scenarios import policies
-from tests.unit.routing.joints.test_mixtures import Consulting
+from tests.unit.routing.joints.test_mixtures import Consulting, Mixture
+from tests.unit.routing.joints.test_offering import THIRD
 
 
 class Confused(Consulting):
@@ -18,3 +21,21 @@ def test_a_call_is_not_joined_with_itself(tmp_path):
     assert replaces.startswith(office.carrier.call_id.encode() + b";")
     office.react("103", 481)
     assert office.second.last("NOTIFY").body.startswith(b"SIP/2.0 481 ")
+
+
+@pytest.mark.parametrize("status", [0, 487, 200])
+def test_the_new_party_answers_when_the_call_is_long_forgotten(tmp_path, status):
+    """Or never. If it takes the call, it still hears that nobody is there."""
+    office = Mixture(tmp_path, policies.cancels)
+    office.hang_up("carrier")
+    office.react("102")
+    office.turn(10)
+    office.look()
+    office.turn(15)
+    office.answer(office.third, status=180)
+    office.turn(20)
+    if status:
+        office.answer(office.third, THIRD if status == 200 else "", status)
+    assert ("BYE" in office.wanted("103")) == (status == 200)
+    office.world.wait(100)
+    office.assert_nothing_is_left()

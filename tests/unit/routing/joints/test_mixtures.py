@@ -160,6 +160,13 @@ class Mixture(Moving):
             self.turn(20)
             self.look()
 
+    def assert_nothing_is_left(self) -> None:
+        """The worker keeps nothing of the transfer, and has met no mistake of ours."""
+        world = self.world
+        assert (world.joints.transfers, world.joints.home.hearers) == ({}, {})
+        assert world.left() == (0, 0, 0)
+        assert not [event for event in world.log.events if event[0] == "error"]
+
     def hearer(self, name: str) -> str:
         """Who hears what a phone says."""
         said = self.phones[name].in_dialog("INFO")
@@ -265,3 +272,8 @@ def test_whoever_is_left_talks_to_somebody(tmp_path, request, seed):
     told = [what + " exactly" * (b"endpoint-learning" in command) for what, command in told]
     row = " | ".join([", ".join(steps), row_of(office), ", ".join(told)])
     assert row == recorded_row(request, ROWS, f"{seed:03}", row)
+    for _ in range(5):  # from here on nobody says anything
+        office.world.wait(50)
+        Telling(office.world.joints).sweep()
+    office.world.wait(100)
+    office.assert_nothing_is_left()
