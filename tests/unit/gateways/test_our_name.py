@@ -50,8 +50,20 @@ def test_the_gateway_calls_our_name_and_the_phone_its_own(kit: PolicyKit, contac
     assert (bye.to.hostport.decode(), bye.line) == (phone, f"BYE {contact}")
 
 
-@pytest.mark.parametrize(("port", "shown"), [(5062, NAME), (5064, "192.0.2.1:5064")])
-def test_a_phone_has_our_name_until_it_moves(kit: PolicyKit, port: int, shown: str) -> None:
+def test_a_gateway_behind_a_nat_is_reached_where_it_has_answered_from(kit: PolicyKit) -> None:
+    invite = kit.request("INVITE", "sip:+49@example.com")[-1]
+    kit.world.worker.calls = kit.world.worker.dialogs = None  # our Route alone says it
+    answer = kit.answer(invite, 200, headers={"Contact": "<sip:10.0.0.50>"})[-1]
+    assert [each.to for each in kit.follow_up(answer, "BYE")] == [invite.to]
+
+
+@pytest.mark.parametrize(
+    ("port", "shown", "behind"),
+    [(5062, NAME, ""), (5062, NAME, ", <sip:192.0.2.50;lr>"), (5064, "192.0.2.1:5064", "")],
+)
+def test_a_phone_has_our_name_until_it_moves(
+    kit: PolicyKit, port: int, shown: str, behind: str
+) -> None:
     """Our Route brings back the Contact that it had at first, and no other."""
     phone, headers = "192.0.2.1:5062", {"Contact": "<sip:alice@192.0.2.1:5062>"}
     invite = kit.request("INVITE", "sip:+49@example.com", source=phone, headers=headers)[-1]
@@ -61,7 +73,7 @@ def test_a_phone_has_our_name_until_it_moves(kit: PolicyKit, port: int, shown: s
     names = "".join(f"{name}: {answer.header(name)}\n" for name in ("From", "To", "Call-ID"))
     again = kit.receive(
         f"INVITE sip:192.0.2.50 SIP/2.0\nVia: SIP/2.0/UDP {phone};branch=z9hG4bK-again\n"
-        f"Max-Forwards: 70\nRoute: {routes}\n{names}CSeq: 99 INVITE\n"
+        f"Max-Forwards: 70\nRoute: {routes}{behind}\n{names}CSeq: 99 INVITE\n"
         f"Contact: <sip:alice@192.0.2.1:{port}>\n",
         source=f"192.0.2.1:{port}",
     )[-1]
@@ -84,6 +96,34 @@ def test_who_calls_our_name_knows_us_by_it_wherever_he_is(kit: PolicyKit) -> Non
     invite = kit.request("INVITE", f"sip:+49@{NAME}", source="198.51.100.7:5060")[-1]
     (route,) = invite.message.values(RECORD_ROUTE)
     assert route.startswith(f"<sip:{NAME};lr;".encode())
+
+
+@pytest.mark.parametrize(
+    ("source", "listener", "name"),
+    [
+        ("192.0.2.50:5060", 0, "one.example"),
+        ("192.0.2.50:5060", 1, "two.example"),
+        ("192.0.2.1:5060", 0, "192.0.2.100:5060"),  # a name without a port may be a domain
+    ],
+)
+def test_a_gateway_knows_us_by_the_name_for_its_listener(tmp_path, source, listener, name):
+    ours = {"one": "192.0.2.100:5060", "two": "192.0.2.100:5070"}
+    members = {
+        title: {"uri": "sip:192.0.2.50", "our_name": f"{title}.example", "listener": at}
+        for title, at in ours.items()
+    }
+    policy = "request.record_route(); request.relay([target_for('sip:bob@192.0.2.2')])"
+    options = {"listeners": [*ours.values()], "gateways": {"a": {"members": members}}}
+    kit = with_policy(tmp_path, policy, **options)
+    invite = kit.request("INVITE", "sip:bob@one.example", source=source, listener=listener)[-1]
+    assert invite.message.values(RECORD_ROUTE)[-1].startswith(f"<sip:{name};lr".encode())
+
+
+def test_a_registrar_calls_its_phones_by_our_name(tmp_path: Path) -> None:
+    sets = {"a": {"members": {"north": {"uri": "sip:192.0.2.50", "our_name": NAME}}}}
+    kit = with_policy(tmp_path, "request.add_path(); await request.relay_to('a')", gateways=sets)
+    (sent,) = kit.request("REGISTER", "sip:bob@example.com", headers={"Contact": "<sip:bob@x>"})
+    assert str(sent.header("Path")).startswith(f"<sip:{NAME};lr;")
 
 
 def test_calls_from_there_are_ours_and_go_on_by_that_name(kit: PolicyKit) -> None:

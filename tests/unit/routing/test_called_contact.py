@@ -100,6 +100,16 @@ def test_a_call_or_side_that_there_is_not_leads_nowhere(kit, call_id, tag, uri, 
     assert str(sent) == f"{place} INVITE {uri}"
 
 
+def test_the_tag_of_a_caller_alone_leads_nowhere(kit):
+    kit.register("sip:bob@example.com", f"sip:bob@{BOB}")
+    hers = {"caller": "sip:carol@example.com", "headers": {"Contact": f"<{SOFTPHONE}>"}}
+    invite = kit.request("INVITE", "sip:bob@example.com", source=OUTSIDE, **hers)[-1]
+    call = kit.answer(invite, 200)[-1].message
+    replaces = f"{call.call_id.decode()};to-tag={call.from_tag.decode()};from-tag=nobody"
+    sent = kit.request("INVITE", SOFTPHONE, headers={"Replaces": replaces}, source=ALICE)[-1]
+    assert sent.to == address("192.168.1.7:5060")
+
+
 @pytest.mark.parametrize(("registered", "called"), [("", ":5060"), (":5060", ""), (":7", ":7")])
 def test_a_contact_is_known_with_its_port_or_without(kit, registered, called):
     for at, source in ((":5070", ALICE), (registered, OUTSIDE), (":5080", ALICE)):

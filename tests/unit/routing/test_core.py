@@ -25,9 +25,14 @@ def broken(*_: Any) -> None:
     raise ZeroDivisionError("the resolver is broken")
 
 
+def far_down(*_: Any, calls: int = 30) -> None:
+    """More of a trace than a line of the log holds."""
+    (lambda: far_down(calls=calls - 1) if calls else broken())()
+
+
 def test_one_datagram_does_not_cost_a_worker_its_calls(tmp_path):
     here = world(tmp_path, *OURS)
-    here.worker.resolve = broken
+    here.worker.resolve = far_down
     after = request("OPTIONS", uri="sip:example.com")
     cookie = here.worker.signer.route_cookie(after.call_id, after.from_tag).decode()
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"

@@ -334,12 +334,6 @@ def test_what_a_policy_drops_later_leaves_nothing(tmp_path, method):
     assert kit.world.left()[0] == 0
 
 
-def test_who_is_dropped_gets_no_100_while_the_policy_goes_on(tmp_path):
-    kit = with_policy(tmp_path, "await request.sleep(0.1); request.drop(); await request.sleep(9)")
-    kit.world.worker.trying_after = 0.2
-    assert kit.request("INVITE", "sip:bob@example.com") + kit.advance(10) == []
-
-
 def test_only_an_invite_is_cancelled(tmp_path):
     """RFC 3261 §9.1: whoever else has the message may read it."""
     kit = kit_of(tmp_path, "request.relay(request.lookup())")

@@ -347,3 +347,11 @@ def test_a_phone_sends_a_call_on_that_another_has_declined_before(tmp_path, cont
     assert send_on(kit, invite, contact)[-1].message.status == 603
     told = [[*fields.values()][2:] for *_, fields in kit.world.log.events]
     assert told == [[b"sip:carol@example.com", b"bob@example.com", b"example.com"]] * asked
+
+
+def test_who_is_called_at_a_domain_of_others_forwards_under_that_name(tmp_path):
+    kit = with_policy(tmp_path, SECOND.replace("lookup()", "lookup('sip:bob@example.com')"))
+    kit.register("sip:bob@example.com", f"sip:bob@{PHONES['bob']}")
+    invite = kit.answer(kit.request("INVITE", "sip:bob@other.example")[-1], 486)[-1]
+    send_on(kit, invite, "<sip:carol@example.com>")
+    assert [fields["user"] for *_, fields in kit.world.log.events] == [b"bob@other.example"]

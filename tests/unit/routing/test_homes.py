@@ -24,6 +24,7 @@ from proxy.sip.patching import response
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
 from tests.unit.routing.bench import CALLER, request
+from workers.settings.storage import DialogSettings
 
 BERLIN, MUNICH = b"192.0.2.1:5060", b"198.51.100.1:5060"
 CALLED = b"sip:bob@example.com"
@@ -151,14 +152,14 @@ async def telling(request) -> None:
     await request.send_request("MESSAGE", "sip:bob@example.com", body="Hello")
 
 
-def two_homes(folder_of_all: Path, policy=None) -> tuple[World, World, Telephone]:
+def two_homes(folder_of_all: Path, policy=None, **more: Any) -> tuple[World, World, Telephone]:
     """Berlin with this policy, and Munich, where bob has registered."""
     nodes = []
     for number, (own, script) in enumerate(((BERLIN, policy), (MUNICH, refusing)), 1):
         folder = folder_of_all / str(number)
         folder.mkdir()
         push = PushRules((b"apns",), 604_800)
-        node = World(folder, script, listeners=(own.decode(),), node=number, push=push)
+        node = World(folder, script, listeners=(own.decode(),), node=number, push=push, **more)
         node.worker.homes = Homes(
             node.worker.signer, own, {3 - number: (MUNICH, BERLIN)[number - 1]}
         )
@@ -212,12 +213,13 @@ def test_a_message_may_take_its_time_there(tmp_path):
 
 
 def test_a_call_comes_by_the_other_home_which_does_not_decide_again(tmp_path):
-    berlin, munich, bob = two_homes(tmp_path)
+    berlin, munich, bob = two_homes(tmp_path, dialogs=DialogSettings(enabled=True, capacity=16))
     alice = Telephone("alice", address(PLACES["alice"]))
     (invite,) = berlin.deliver(alice.request("INVITE", "sip:bob@example.com"), alice.at)[1:]
     assert str(invite) == "198.51.100.1:5060 INVITE sip:bob@example.com"
     trying, ringing = munich.deliver(invite.data, address(BERLIN.decode()))
     assert ";did=0;" in str(ringing.header("Record-Route")), "the call has its record in Berlin"
+    assert (berlin.dialog_table.count, munich.dialog_table.count) == (1, 0)
     assert (trying.message.status, str(ringing)) == (
         100,
         f"{bob.at.hostport.decode()} INVITE {bob.contact}",

@@ -54,6 +54,8 @@ def hear_elsewhere(flow: Flow, status: int, at: bytes = b"192.0.2.2:5060") -> No
         ({}, ["reply desk 180", "reply desk 486"], 180, 0.6, ""),
         ({"ring_on": True}, ["reply desk 603"], 180, 0.6, ""),
         ({}, ["reply desk 180"], 200, 0.6, "desk"),
+        ({}, ["reply desk 180", "wait 31.7"], 200, 0.4, "desk"),  # after the last repetition
+        ({"silence": 1}, ["reply desk 180", "wait 0.7"], 200, 0.4, "desk"),
         ({"timeout": 4}, BOTH_RING, 200, 4.1, "bob desk"),
         ({}, BOTH_RING, 200, 181.1, "bob desk"),
     ],
@@ -80,6 +82,12 @@ def test_who_has_heard_refusals_alone_leaves_the_phone_that_rings(tmp_path):
     hear_elsewhere(flow, 180)
     assert [line.split()[:3] for line in flow.reply("desk", "486")] == [["desk", "<-", "ACK"]]
     assert (flow.wait("200"), "desk EARLY" in flow.run(["calls"])[0]) == ([], False)
+
+
+def test_who_has_heard_all_phones_refuse_goes_on_though_one_has_rung_elsewhere(tmp_path):
+    flow = calling(tmp_path)
+    hear_elsewhere(flow, 180)
+    assert flow.run(["reply bob 486", "reply desk 486"])[-1].startswith("mailbox <- INVITE")
 
 
 @pytest.mark.parametrize(

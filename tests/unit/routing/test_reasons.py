@@ -206,6 +206,12 @@ def test_who_hangs_up_between_two_relays_has_ended_the_call_at_once(tmp_path):
     assert (told(kit)[0], told(kit)[3]) == (487, "caller")
 
 
+def test_a_call_that_its_policy_drops_knows_where_it_has_been(tmp_path):
+    kit = written(tmp_path, "request.create_dialog()\nawait request.relay()\nrequest.drop()")
+    kit.answer(kit.request("INVITE", "sip:49@192.0.2.2")[-1], 486)
+    assert records(kit)[-1]["number"] == "49"
+
+
 def test_a_no_within_a_call_is_none_to_the_call(tmp_path):
     kit = written(
         tmp_path,
@@ -258,6 +264,8 @@ def test_history_has_the_calls_and_registrations_that_a_policy_refuses(tmp_path)
         ("request.reply(302)", (b"policy", b"", 302)),
         ("request.pipe('none', 0); request.reply(407)", (b"pipe none", b"", 407)),
         ("request.relay([target_for('sip:49@gone.example.net')])", (b"no answer", b"49", 500)),
+        ("request.pipe('p' * 199, 0); request.reply(403)", (b"pipe " + b"p" * 195, b"", 403)),
+        ("request.relay([target_for('sip:49@b@c')])", (b"no answer", b"", 500)),
         ("request.relay(); request.reply(403)", (b"no answer", b"bob", 403)),
     ],
 )
@@ -265,6 +273,21 @@ def test_history_has_who_has_refused_the_number_and_what_the_caller_heard(tmp_pa
     kit = with_policy(tmp_path, policy)
     kit.request("INVITE", "sip:bob@192.0.2.2")
     assert [(each.refuser, each.number, each.code) for each in kit.world.worker.log.kept] == [said]
+
+
+@pytest.mark.parametrize(
+    ("shown", "who"),
+    [("desk@example.com", b"desk@example.com"), ("x@anonymous.invalid", b"alice@example.com")],
+)
+def test_history_has_the_gateways_and_the_account_of_who_shows_no_name(tmp_path, shown, who):
+    policy = (
+        "if await request.authorize('example.com', own=False): await request.relay_to('carriers')"
+    )
+    kit = with_policy(tmp_path, policy, users={"alice": "pw"}, gateways=CARRIERS)
+    kit.world.worker.calls = kit.world.worker.dialogs = None
+    sent = kit.request("INVITE", BOB, password="pw", headers={"From": f"<sip:{shown}>;tag=a"})
+    kit.answer(kit.answer(sent[-1], 503)[-1], 404)
+    assert [(one.who, one.gateways) for one in kit.world.worker.log.kept] == [(who, b"north south")]
 
 
 def test_who_hangs_up_while_the_policy_waits_has_not_been_refused(tmp_path):
@@ -299,3 +322,32 @@ def test_who_finds_no_room_for_a_record_meets_overload(tmp_path):
         sent = world.deliver(alice.request("INVITE", f"sip:{name}@example.com"), ALICE)
     assert sent[-1].message.status == 503
     assert world.count("sipherd:refusals_overload") == 2
+
+
+def test_a_policy_hears_what_the_caller_has_heard_of_a_full_table(tmp_path):
+    heard = []
+
+    async def policy(request: Request) -> None:
+        request.record_route()
+        heard.append((await request.relay()).status)
+
+    settings = DialogSettings(enabled=True, capacity=16, when_full="refuse")
+    world, alice = World(tmp_path, policy, dialogs=settings), Telephone("alice", ALICE)
+    for _ in range(17):
+        sent = world.deliver(alice.request("INVITE", "sip:bob@192.0.2.2"), ALICE)
+    assert (heard, sent[-1].message.status, sent[-1].header("Retry-After")) == ([503], 503, "5")
+
+
+def test_nobody_is_told_to_come_back_to_a_call_that_there_is_not(tmp_path):
+    kit = with_policy(tmp_path, "await request.relay_to('carriers')", gateways=CARRIERS)
+    (answer,) = kit.request("BYE", BOB, headers={"To": f"<{BOB}>;tag=b"})
+    assert (answer.message.status, answer.header("Retry-After")) == (481, None)
+
+
+def test_no_way_for_a_request_that_withholds_a_name_is_no_fault_of_the_policy(tmp_path):
+    kit, headers = (
+        with_policy(tmp_path, "request.relay()"),
+        {"To": f"<{BOB}>;tag=b", "Privacy": "id"},
+    )
+    (answer,) = kit.request("BYE", "sip:bob@192.0.2.2;transport=sctp", headers=headers)
+    assert (answer.message.status, kit.count("sipherd:policy_errors")) == (500, 0)

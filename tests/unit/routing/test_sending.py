@@ -9,6 +9,7 @@ from proxy.limits.bounds import OWN_REQUEST_BYTES
 from proxy.routing.client.client_request import ClientRequest
 from proxy.routing.client.sending import Wanted, checked
 from proxy.routing.identity import Identity
+from proxy.routing.server import Server
 from proxy.shm.flows import Flows, FlowTable
 from proxy.sip.address import address_by
 from tests.scenarios.telephone import Telephone
@@ -136,6 +137,29 @@ def test_what_a_policy_sends_twice_comes_twice(tmp_path):
     asked = [each.message for each in sent if each.message.is_request]
     names = [(each.call_id, each.branch, each.from_tag) for each in asked]
     assert [len(set(kind)) for kind in zip(*names, strict=True)] == [2, 2, 2]
+
+
+def test_each_of_two_phones_with_the_same_contact_gets_it(tmp_path):
+    kit, aor = office(tmp_path), "sip:bob@example.com"
+    places = ["203.0.113.1:4000", "203.0.113.2:4000"]
+    for number, place in enumerate(places):
+        phone = {"Contact": f'<sip:bob@10.0.0.7>;+sip.instance="<urn:uuid:{number}>";reg-id=1'}
+        kit.request("REGISTER", "sip:example.com", to=aor, headers=phone, source=place)
+    sent = kit.request("OPTIONS", aor)
+    assert {each.to for each in sent} == {*map(address, places)}
+    assert len({each.message.branch for each in sent}) == 2
+
+
+def test_what_two_workers_or_nodes_do_at_the_same_moment_is_not_the_same(tmp_path):
+    causes = set()
+    for node, process in ((1, 2), (1, 3), (2, 3)):
+        folder = tmp_path / f"{node}-{process}"
+        folder.mkdir()
+        world = World(folder, node=node)
+        world.counters = world.slots.counters(process)
+        world.start_worker()
+        causes.add(Server(world.worker).cause())
+    assert len(causes) == 3
 
 
 def test_a_phone_that_takes_calls_alone_gets_none(tmp_path):

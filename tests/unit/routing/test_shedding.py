@@ -200,3 +200,13 @@ def test_a_phone_that_was_challenged_outranks_one_that_was_not(tmp_path):
     assert kind(b"Authorization: Digest nonsense\r\n") == REGISTER
     here.wait(301)
     assert kind(answering) == REGISTER, "its nonce is too old"
+
+
+def test_chance_falls_otherwise_with_another_salt(world, alice):
+    """Or whoever knows the code could write requests that are always let in."""
+    press(world)
+    asked, told = [alice.request("OPTIONS", "sip:example.com") for _ in range(8)], []
+    for salt in (1, 2):
+        world.worker.shedder.salt = salt
+        told.append([world.deliver(each, ALICE)[0].header("Retry-After") for each in asked])
+    assert told[0] != told[1]

@@ -10,6 +10,7 @@ from proxy.limits.bounds import SPIRALS
 from proxy.sip.address import Address
 from tests.scenarios.flow import Flow
 from tests.scenarios.telephone import Telephone
+from tests.unit.gateways.test_logins import by_callee
 from tests.unit.routing.bench import CALLER, request, with_policy, world
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import PolicyKit
@@ -58,6 +59,17 @@ def test_a_contact_within_a_call_is_changed_where_it_is_the_new_target(
     assert (answer.header("Contact") != BEHIND_NAT["Contact"]) == is_changed
 
 
+@pytest.mark.parametrize("profiles", [None, []])
+def test_a_worker_that_lives_changes_it_for_calls_without_a_record_alone(tmp_path, profiles):
+    kit = kit_of(tmp_path, profiles)
+    invite = kit.request("INVITE", BOB)[-1]
+    (answer,) = kit.answer(invite, 200)
+    (answer,) = kit.answer(kit.follow_up(answer, "UPDATE")[-1], 200, headers=BEHIND_NAT)
+    (update,) = by_callee(kit, invite, "UPDATE", 1, "Contact: <sip:bob@10.0.0.7>\n")
+    changed = [each.header("Contact") != BEHIND_NAT["Contact"] for each in (answer, update)]
+    assert changed == [profiles is None] * 2
+
+
 @pytest.mark.parametrize(
     ("vias", "headers", "goes"),
     [([], "", True), (WANDERED, "", False), ([], "Max-Breadth: 0", False)],
@@ -69,6 +81,30 @@ def test_an_ack_to_a_known_address_has_its_bounds_as_well(tmp_path, vias, header
     assert here.deliver(request("ACK", headers=route, to_tag="b").data, CALLER)
     ack = request("ACK", headers=f"{route}|{headers}", vias=(via, *vias), to_tag="b")
     assert len(here.deliver(ack.data, CALLER)) == goes
+
+
+@pytest.mark.parametrize(("more", "ways"), [(["[2001:db8::100]:5060"], [1]), ([], [])])
+def test_an_ack_to_a_known_address_leaves_by_a_listener_of_its_family(tmp_path, more, ways):
+    here = world(tmp_path, OURS[0], *more)
+    cookie = here.worker.signer.route_cookie(b"c1", b"a").decode()
+    route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
+    ack = request("ACK", "sip:bob@[2001:db8::2]", route, to_tag="b").data
+    assert [[one.listener for one in here.deliver(ack, CALLER)] for _ in range(2)] == [ways] * 2
+
+
+@pytest.mark.parametrize("paths", [("", ""), ("<sip:192.0.2.70;lr>", "<sip:192.0.2.71;lr>")])
+def test_phones_with_the_same_contact_know_a_cancel_after_a_death_by_its_branch(tmp_path, paths):
+    here = world(tmp_path)
+    for number, path in enumerate(paths):
+        bob = Telephone("bob", address("192.0.2.70:5060" if path else f"203.0.113.{number}:4000"))
+        contact = f'<sip:bob@10.0.0.7>;+sip.instance="<urn:uuid:{number}>";reg-id=1'
+        headers = f"Supported: path|Path: {path}" if path else ""
+        here.deliver(bob.register(contact=contact, call_id=str(number), headers=headers), bob.at)
+    _, *invites = here.deliver(request(uri="sip:bob@example.com").data, CALLER)
+    here.start_worker()
+    cancels = here.deliver(request("CANCEL", uri="sip:bob@example.com").data, CALLER)
+    before, after = ({one.to: one.message.branch for one in sent} for sent in (invites, cancels))
+    assert (len(before), before) == (2, after)
 
 
 def test_the_ack_of_an_answer_of_ours_within_a_call_ends_here(tmp_path):
@@ -123,3 +159,33 @@ def test_who_takes_a_transferred_call_late_and_after_a_death_is_hung_up_on(tmp_p
             heard += [each.line[:3] for each in flow.world.deliver(back.data, back.to)]
     assert heard == ["ACK", "BYE", "ACK"] * (status == 200)
     assert flow.run(["dialog carol INFO"])[0].startswith("alice <- INFO")
+
+
+HIDING = "request.hide(True)\nrequest.relay()"
+
+
+def test_a_call_that_was_hidden_is_cancelled_as_that_by_a_worker_that_hides_nothing(tmp_path):
+    kit = with_policy(tmp_path, HIDING, profiles=[])
+    kit.register("sip:alice@example.com", "sip:alice@192.0.2.1:5060")
+    invite = kit.request("INVITE", BOB)[-1]
+    kit.answer(invite, 180)
+    kit.world.start_worker()
+    kit.world.worker.hides = False  # its policy is another
+    assert [each.header("Call-ID") for each in kit.hang_up()] == [invite.header("Call-ID")]
+
+
+def test_a_change_within_a_hidden_call_is_cancelled_after_a_death(tmp_path):
+    kit = with_policy(tmp_path, HIDING)
+    invite = kit.request("INVITE", BOB)[-1]
+    kit.follow_up(kit.answer(invite, 200)[-1], "ACK")
+    again = by_callee(kit, invite, "INVITE", 1)[-1]
+    kit.world.start_worker()
+    (cancel,) = kit.hang_up()
+    assert (cancel.to, cancel.message.branch) == (again.to, again.message.branch)
+
+
+def test_a_contact_that_we_have_shown_leads_to_its_phone_outside_the_call_as_well(tmp_path):
+    kit = with_policy(tmp_path, HIDING)
+    (answer,) = kit.answer(kit.request("INVITE", BOB)[-1], 200)
+    (sent,) = kit.request("OPTIONS", str(answer.header("Contact")).strip("<>"))
+    assert str(sent) == f"198.51.100.2:5060 OPTIONS {BOB}"

@@ -29,11 +29,11 @@ async def general(request: Request) -> None:
 class Twins:
     """Two nodes with one secret that are sent the same, and have to do the same."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, **rules: bytes) -> None:
         self.worlds = []
         for name, policy in (("usual", usual), ("general", general)):
             (folder / name).mkdir()
-            self.worlds.append(GuardedWorld(folder / name, policy=policy))
+            self.worlds.append(GuardedWorld(folder / name, policy=policy, **rules))
         self.phone = Phone(self.worlds[0], b"alice", b"wonderland")
         text = self.phone.text(b"REGISTER")
         answers = [world.deliver(text, self.phone.source)[0].message for world in self.worlds]
@@ -170,3 +170,17 @@ def test_a_nonce_that_somebody_holds_is_left_to_the_general_code(twins):
         for at in sets:
             world.used.arena.unlock(at)
     assert (refused, twins.same(line)) == (503, 200)
+
+
+@pytest.mark.parametrize(("wish", "status"), [({"realm": b"other"}, 401), ({"www": False}, 407)])
+def test_credentials_of_the_usual_kind_are_none_where_a_policy_wants_others(tmp_path, wish, status):
+    twins = Twins(tmp_path, realm=b"example.com")
+
+    async def particular(request: Request) -> None:
+        if await request.authorize(**wish) is not None:
+            request.save()
+
+    assert twins.same(twins.phone.answering(twins.offers[0])) == 200
+    for world in twins.worlds:
+        world.core.policy = particular
+    assert twins.same(twins.phone.answering(twins.offers[1])) == status

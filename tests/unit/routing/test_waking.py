@@ -21,6 +21,7 @@ from proxy.shm.flows import Flows, FlowTable
 from proxy.shm.location_table import LocationTable
 from proxy.sip.address import Address, address_by
 from proxy.sip.header_ids import FROM
+from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World
 from tests.unit.routing.bench import relay_of, request
 from workers.testing.fake_worker import Sent, address
@@ -442,6 +443,11 @@ def test_nobody_is_woken_for_what_is_over(phones):
     assert phones.pushes == []
 
 
+def test_what_wakes_nobody_is_not_sent_again_when_a_flow_has_failed(phones):
+    sent = phones.goes_to_phone(phones.kit.request("INFO", "sip:bob@example.com"))
+    assert [each.line for each in phones.kit.answer(sent, 430)] == ["430 Answer"]
+
+
 def test_a_connection_that_is_found_closed(phones):
     phones.kit.world.unreachable.add(phones.way)
     assert statuses(phones.kit.request("INVITE", "sip:bob@example.com")) == [100]
@@ -500,13 +506,16 @@ def test_the_push_service_may_take_its_time(phones, comes):
 
 def test_a_phone_that_comes_back_to_the_same_place_hears_at_once(phones):
     """By UDP: the next repetition would be seconds away."""
-    kit, contact = phones.kit, f"sip:carol@192.0.2.5:5060{TOKEN}"
-    kit.register("sip:carol@example.com", contact)
+    kit, carol = phones.kit, Telephone("carol", address("192.0.2.5:5060"))
+    ours = [address("192.0.2.100:5060"), address("192.0.2.100:5070")]
+    kit.world.worker.identity = Identity(ours, (b"example.com",))
+    kit.world.deliver(carol.register(contact=f"<{carol.contact}{TOKEN}>"), carol.at, 1)
     kit.request("INVITE", "sip:carol@example.com")
     assert len(kit.advance(3.6)) == 3
     assert [each["event"] for each in phones.pushes] == ["call"]
-    kit.register("sip:carol@example.com", contact)
-    assert [str(each)[:21] for each in kit.advance(0.4)] == ["192.0.2.5:5060 INVITE"]
+    kit.world.deliver(carol.register(contact=f"<{carol.contact}{TOKEN}>"), carol.at, 1)
+    (again,) = kit.advance(0.4)
+    assert (again.to, again.listener, again.message.method) == (carol.at, 1, "INVITE")
     assert kit.advance(1) == []
 
 
@@ -571,3 +580,10 @@ def test_who_cannot_be_reached_by_his_connection_is_not_there(tmp_path):
     phones.kit.world.worker.waker = None
     sent = phones.kit.request("INVITE", "sip:bob@example.com")
     assert statuses(sent)[-1] == 480
+
+
+def test_nothing_is_kept_in_a_row_that_is_locked(phones):
+    table, world = phones.table, phones.kit.world
+    table.acquire(table.hash_of(b"key") & table.stripe_mask)
+    assert not world.worker.kept.keep(b"key", relay_of(world, request()), world.worker.wall + 9)
+    table.arena.unlock(table.stripe_at(table.hash_of(b"key")))
