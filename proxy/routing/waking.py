@@ -232,7 +232,12 @@ class Waker:
         phone.headers = before.headers
         context.open += 1
         context.start_branch(phone, branch.breadth, now)
-        self.give_up(one, now)
+        if client is None:
+            self.give_up(one, now)
+            return
+        branch.given_up = True  # what was sent may still arrive, and then has to be cancelled
+        context.fall_silent(branch, now)
+        branch.status = ASLEEP
 
     def give_up(self, one: Waiting, now: float) -> None:
         """End a branch whose phone does not come, or comes by another."""

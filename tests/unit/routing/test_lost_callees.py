@@ -59,3 +59,18 @@ def test_an_ack_to_the_world_comes_from_a_phone_that_is_there(phones):
     assert ack.to.host == b"198.51.100.9"
     phones.sleep()
     assert phones.kit.request("ACK", "sip:zoe@198.51.100.9", **bob) == []
+
+
+def test_an_app_that_rings_by_both_its_connections_is_cancelled_on_the_old_one(tmp_path):
+    """It was called, said nothing, registered anew, and then read what it had been sent."""
+    phones = Phones(tmp_path)
+    phones.register()
+    kit = phones.kit
+    old = phones.goes_to_phone(kit.request("INVITE", "sip:bob@example.com"))
+    kit.advance(2)
+    phones.register()
+    new = phones.goes_to_phone(kit.advance(0.3))
+    assert [(one.to, one.message.method) for one in kit.answer(old, 180)] == [(old.to, "CANCEL")]
+    assert statuses(kit.answer(new, 486)) == [486]
+    kit.advance(400)
+    assert kit.world.left() == (0, 0, 0)
