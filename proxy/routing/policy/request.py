@@ -393,6 +393,11 @@ class Request(ServerRequest):
             return False
         if relay.dialog is not None:
             relay.dialog.cancelled = self.cancelled
+            context = self.context  # of a relay that has failed; no other may follow
+            if context is not None and context.final_status:
+                calls.refused(relay, context.final_status)
+            elif context is not None and not context.open:
+                context.calls = calls
         return True
 
     def anchor_media(

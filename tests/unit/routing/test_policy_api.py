@@ -991,6 +991,27 @@ def test_a_call_that_is_not_let_in_counts_nowhere(tmp_path: Path, end: str) -> N
     assert [line.rpartition(" ")[2] for line in office.log] == ["1}", "1}"]
 
 
+@pytest.mark.parametrize("hangs_up", [False, True])
+@pytest.mark.parametrize("end", ["pass", "request.drop()", "request.reply(486)"])
+def test_nor_does_one_that_is_counted_after_its_last_relay(
+    tmp_path: Path, end: str, hangs_up: bool
+) -> None:
+    body = f"""
+        request.log('size', calls=request.profile_size('caller'))
+        await request.relay([target_for(b'sip:bob@nowhere.example')])
+        await request.sleep(1)
+        request.join_profile('caller', 'alice')
+        {end}
+        """
+    office = with_policy(tmp_path, body, profiles=["caller"])
+    for _ in range(2):
+        office.request("INVITE", "sip:bob@example.com")
+        if hangs_up:
+            office.hang_up()
+        office.advance(2)
+    assert [line[-2:] for line in office.log if line.startswith("size")] == ["0}", "0}"]
+
+
 def test_who_would_have_to_wait_comes_back_where_too_many_do(kit: Make) -> None:
     office = kit("await request.sleep(1)\nrequest.reply(200)\n")
     occupy(office.world.worker.pendings)
