@@ -114,6 +114,7 @@ HANDLED: Final = {
     "onreply_route": REPLY,
     ANSWERED: REPLY,
 }
+FAILED: Final = (Code("-1", INT), UNFOUND)  # `$rc` of a call that fails, which else returns 1
 
 
 class Breaks(NamedTuple):
@@ -307,7 +308,7 @@ class Translator(Scope):
             self._end_unproven(value)
             return
         missed = self.rc or Code("-1", INT)
-        if missed not in (Code("-1", INT), UNFOUND):  # it says more than yes or no
+        if missed not in FAILED:  # it says more than yes or no
             self.effect(code)
         elif code in (TRUE, FALSE):
             self.rc = Code("1" if code == TRUE else "-1", INT)
@@ -481,7 +482,12 @@ class Translator(Scope):
         """What `$rc` is if a condition holds, and if not."""
         asked = test.value if isinstance(test, Unary) and test.sign == "!" else test
         if self.rc is not None:
-            return narrowed(self.rc, code), narrowed(self.rc, opposite(code))
+            then, other = narrowed(self.rc, code), narrowed(self.rc, opposite(code))
+            if self.rc in FAILED and _succeeds(test, True):
+                then = Code("1", INT)
+            if self.rc in FAILED and _succeeds(test, False):
+                other = Code("1", INT)
+            return then, other
         if not isinstance(asked, Call) or asked.name == "route":
             return None, None
         both_ways = Code("1", INT), Code("-1", INT)
@@ -782,6 +788,15 @@ def has_found(test: Expression, holds: bool) -> bool | None:
         left, right = has_found(test.left, holds), has_found(test.right, holds)
         return left if right is None else right
     return None
+
+
+def _succeeds(test: Expression, holds: bool) -> bool:
+    """Whether a condition that holds, or not, surely ends in a call that has succeeded."""
+    if isinstance(test, Unary) and test.sign == "!":
+        return _succeeds(test.value, not holds)
+    if isinstance(test, Binary) and test.sign == ("&&" if holds else "||"):
+        return _succeeds(test.right, holds)
+    return holds and isinstance(test, Call) and test.name != "route"
 
 
 def from_relay(nodes: Nodes) -> Nodes:
