@@ -94,9 +94,14 @@ class Question(Reinvite):
     def __init__(self, transfer: Transfer, plan: Plan) -> None:
         self.joints = transfer.joints
         end = plan.leaver(transfer.key).other
-        super().__init__(transfer, end, "moved_as", b"", self.answered)
+        super().__init__(transfer, end, "moved_as", b"", nothing)
         layer = transfer.worker.layer
         layer.timers.start(transfer.worker.now, FORGET_AFTER * layer.transaction_timeout, self, 1)
+
+    def begin(self) -> None:
+        """Send it. One that is only closed is never answered, and must not hold itself."""
+        self.then = self.answered
+        super().begin()
 
     def fire(self, timer: int, now: float) -> None:
         """It is repeated, or nothing can come of it any more."""

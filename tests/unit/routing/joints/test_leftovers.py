@@ -1,8 +1,11 @@
 """Workers run for months without a garbage collector: nothing of a transfer stays in them."""
 
+import gc
+
 import pytest
 
 from tests.scenarios import policies
+from tests.scenarios.test_scenarios import ours_in_garbage
 from tests.unit.routing.joints.test_mixtures import Consulting, Mixture
 from tests.unit.routing.joints.test_offering import THIRD
 
@@ -39,3 +42,21 @@ def test_the_new_party_answers_when_the_call_is_long_forgotten(tmp_path, status)
     assert ("BYE" in office.wanted("103")) == (status == 200)
     office.world.wait(100)
     office.assert_nothing_is_left()
+
+
+def test_who_is_put_on_hold_by_the_next_worker_leaves_no_cycle(tmp_path):
+    office = Consulting(tmp_path, policies.cancels)
+    office.answer(office.third, THIRD)
+    office.world.worker.hand_over = lambda *told: True
+    office.answer(office.carrier, status=488)
+    office.world.start_worker()
+    office.turn(3)
+    gc.collect()
+    gc.disable()
+    try:
+        office.look()
+        office.world.wait(100)
+        assert ours_in_garbage() == []
+    finally:
+        gc.enable()
+    assert b"a=inactive" in office.third.last("ACK").body
