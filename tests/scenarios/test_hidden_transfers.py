@@ -281,3 +281,18 @@ def test_a_session_is_refreshed_while_the_new_party_rings(tmp_path: Path) -> Non
         assert refresh.startswith("carrier <- UPDATE")
         assert flow.run(["reply carrier 200 UPDATE", "sweep"])[1:] == []
     expect(flow, *MOVED)
+
+
+@pytest.mark.parametrize("policy", ["hides_and_transfers", "stands_and_transfers"])
+def test_another_phone_than_who_transfers_has_consulted(tmp_path: Path, policy: str) -> None:
+    """The server cannot join that call: the new party is told to replace it, by its own names."""
+    flow = Flow(tmp_path)
+    flow.run([f"world policy={policy} dialogs=100", *SET_UP, "registered dave 192.0.2.4:5060"])
+    flow.run(["invite dave carol call_id=y", "reply carol 200", "ack dave"])
+    dave, carol = flow.phones["dave"], flow.phones["carol"]
+    own, other = (each.partition(";tag=")[2] for each in (dave.local, dave.remote))
+    refer_to = f"<{dave.peer}?Replaces=y%3Bto-tag%3D{other}%3Bfrom-tag%3D{own}>"
+    there = f"{carol.call_id};to-tag=carol;from-tag={carol.remote.partition(';tag=')[2]}"
+    expect(flow, (f'dialog bob REFER headers="Refer-To: {refer_to}"', "carol <- INVITE"))
+    assert carol.last("INVITE").named(b"Replaces") == [there.encode()]
+    expect(flow, *MOVED, ("reply bob 200 NOTIFY", "bob <- BYE"), *JOINED)
