@@ -116,6 +116,44 @@ def test_no_line_is_missing(tmp_path, names):
     assert total == len(says) == carried + idle + open_ones
 
 
+REPORTED = [
+    ('modparam("rtimer", "timer", "name=t;interval=60")', "routing.py, timer_t"),
+    ('modparam("rtimer", "exec", "timer=t;route=T")', "routing.py, timer_t"),
+    ("route { route(T);", "routing.py, route[]"),
+    ("$var(unread) = 1;", "nobody needs it"),
+    ('if (is_method("INFO")) force_rport();', "the core does it"),
+    ('if (force_rport()) append_hf("A: a"); else', "routing.py, route[]"),
+    ('append_hf("B: b");', "the core does it"),
+    ("switch ($rU) {", "routing.py, route[]"),
+    ('case "1": t_relay(); exit;', "routing.py, route[]"),
+    ('case "2":', "routing.py, route[]"),
+    ("force_rport();", "the core does it"),
+    ("}", "routing.py, route[]"),
+    ("exit;", "routing.py, route[]"),
+    ('append_hf("C: c");', "is never reached"),
+    ('append_hf("D: d");', "is never reached"),
+    ("}", "routing.py, route[]"),
+    ('route[T] { if ($shv(a) == 1) return; xlog("t"); $shv(a) = 2; }', "routing.py, route[T]"),
+]
+
+
+def test_the_report_says_what_has_become_of_each_line(tmp_path):
+    made = made_of(tmp_path, "".join(f"{line}\n" for line, _ in REPORTED))
+    assert [each.entry.text for each in made.told] == [said for _, said in REPORTED]
+
+
+@pytest.mark.parametrize(
+    ("text", "is_refused"),
+    [
+        ("route { if (loose_route()) exit; t_relay(); }", False),
+        ("route { if (has_totag()) { if (!loose_route()) exit; } t_relay(); }", True),
+        ('route { t_on_failure("F"); t_relay(); } failure_route[F] { loose_route(); }', True),
+    ],
+)
+def test_a_route_in_a_new_request_is_refused_unless_the_script_looks(tmp_path, text, is_refused):
+    assert (REFUSAL in made_of(tmp_path, text).files["routing.py"]) == is_refused
+
+
 def test_a_password_is_in_no_report(tmp_path, capsys):
     command.run(OFFICE, tmp_path / "new", [])
     said = capsys.readouterr()
