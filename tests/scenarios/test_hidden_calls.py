@@ -251,13 +251,30 @@ def test_transfer_to_who_has_called_meanwhile(tmp_path: Path, header: str) -> No
     give_carol_to_alice(call, header)
 
 
-def test_the_second_call_under_one_name_is_replaced(tmp_path: Path) -> None:
+@pytest.mark.parametrize("tag", ["carol", "bob"])
+def test_the_second_call_under_one_name_is_replaced(tmp_path: Path, tag: str) -> None:
     """The first one has come back to us, and has the record that its name leads to."""
     call = Call(tmp_path, "policy=hides dialogs=99")
     names = 'call_id=x from="<sip:alice@example.com>;tag=a"'
     call.run(f"invite alice bob {names}", "reply bob 200", "ack alice")
-    call.run(f"invite bob carol {names}", "reply carol 200", "ack bob")
+    call.run(f"invite bob carol {names}", f"reply carol 200 tag={tag}", "ack bob")
     give_carol_to_alice(call)
+
+
+def test_who_names_a_call_wrongly_reaches_nobody_in_it(tmp_path: Path) -> None:
+    call = Call(tmp_path, "policy=hides dialogs=99")
+    call.set_up()
+    replaces = 'headers="Replaces: alice-2;to-tag=alice2;from-tag=nobody"'
+    call.run(f'request carol INVITE "{call.peer("bob")}" {replaces}')
+    assert not any(each.is_request for each in call.flow.phones["alice"].received)
+
+
+def test_who_replaces_a_callee_does_not_count_for_him(tmp_path: Path) -> None:
+    call = Call(tmp_path, "policy=stands_between dialogs=99")
+    call.set_up("carol", "bob")
+    give_carol_to_alice(call)
+    call.expect(("dialog bob INFO cseq=700", "carol <- INFO"))
+    assert call.flow.phones["carol"].last("INFO").cseq == 1
 
 
 @pytest.mark.parametrize("replaced", ["bob", "alice"])
@@ -280,7 +297,7 @@ def test_a_colleague_takes_over(replaced: str, policy: str, tmp_path: Path) -> N
 def test_cancel_after_a_death(options: str, tmp_path: Path) -> None:
     """The worker that takes over has no INVITE, and does not show the caller all the same."""
     call = Call(tmp_path, options)
-    call.run("invite alice bob", "reply bob 180", "forget")
+    call.run("invite alice bob cseq=70", "reply bob 180", "forget")
     call.flow.world.worker.hides = True  # as its policy says
     call.expect(
         ("cancel alice", "bob <- CANCEL"),
@@ -291,7 +308,8 @@ def test_cancel_after_a_death(options: str, tmp_path: Path) -> None:
     bob = call.flow.phones["bob"]
     assert bob.last("ACK").branch == bob.last("INVITE").branch
     if "dialogs" in options:
-        assert len({bob.last(each).call_id for each in ("INVITE", "CANCEL", "ACK")}) == 1
+        sent = [bob.last(each) for each in ("INVITE", "CANCEL", "ACK")]
+        assert len({(each.call_id, each.from_tag, each.cseq) for each in sent}) == 1
 
 
 @pytest.mark.parametrize("policy", ["hides", "hides_all", "stands_between"])

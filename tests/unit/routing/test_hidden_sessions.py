@@ -7,10 +7,22 @@ from pathlib import Path
 import pytest
 
 from proxy.routing.hiding.timers import wanted, without_timer
-from proxy.sip.header_ids import CONTACT, REQUIRE, SESSION_EXPIRES, SUPPORTED
+from proxy.sip.header_ids import (
+    CONTACT,
+    RECORD_ROUTE,
+    REQUIRE,
+    ROUTE,
+    SESSION_EXPIRES,
+    SUPPORTED,
+    VIA,
+)
+from proxy.sip.headers import contact_uri
 from tests.scenarios.flow import Flow
+from tests.scenarios.policies import relay_all, stands_between, with_registrar
+from tests.scenarios.world import World
 from tests.unit.dialog.calling import response
 from tests.unit.routing.bench import request
+from workers.settings.storage import DialogSettings
 
 ASKS = "Supported: timer|Session-Expires: 600"
 SIDES = ("alice", "bob")
@@ -74,6 +86,7 @@ def test_other_requests_have_nothing_to_do_with_a_session(tmp_path):
     flow.run(["dialog alice INFO", "reply bob 200 INFO"])
     assert not flow.phones["bob"].last("INFO").has(SESSION_EXPIRES)
     assert not flow.phones["alice"].received[-1].has(SESSION_EXPIRES)
+    assert flow.run(["wait 301", "sweep"])[-1].startswith("bob <- "), "his goes on"
 
 
 @pytest.mark.parametrize(
@@ -236,3 +249,84 @@ def test_who_answers_a_refresh_of_ours_may_shorten_his_session(tmp_path):
     flow.run(['reply bob 200 headers="Session-Expires: 100;refresher=uac"', "show Session-Expires"])
     assert flow.run(["wait 49", "sweep"])[1:] == []
     assert flow.run(["wait 1", "sweep"])[-1].endswith("Session-Expires: 100;refresher=uac")
+
+
+@pytest.mark.parametrize("dialogs", ["", "dialogs=99"])
+def test_proxies_on_both_sides_stay_in_the_way_through_each_refresh(tmp_path, dialogs):
+    flow = Flow(tmp_path)
+    flow.run([f"world policy=hides {dialogs}", "phone alice 192.0.2.1:5060"])
+    flow.run(["registered bob 192.0.2.2:5060"])
+    alice, bob = flow.phones.values()
+    hers, his = ([b"<sip:192.0.2.%d;lr>" % n for n in pair] for pair in ((1, 6), (2, 7)))
+    vias = [b"SIP/2.0/UDP 192.0.2.%d;branch=z9hG4bK%d" % (n, n) for n in (6, 8)]
+    lines = [b"Via: " + each for each in vias] + [b"Record-Route: " + each for each in hers]
+    flow.run([f'invite alice bob headers="{b"|".join(lines).decode()}"'])
+    flow.run(
+        [f'reply bob 200 headers="Record-Route: {b",".join(his[::-1]).decode()}"', "ack alice"]
+    )
+    answer = alice.final_response()
+    assert (answer.values(VIA)[1:], answer.values(RECORD_ROUTE)) == (vias, hers)
+    alice.routes = bob.routes = []  # their proxies have taken those away
+    for asker, other, routes in ((alice, bob, his), (bob, alice, hers), (alice, bob, his)):
+        flow.run([f"dialog {asker.name} UPDATE", f"reply {other.name} 200 UPDATE"])
+        assert other.last("UPDATE").values(ROUTE) == routes
+        other.peer = contact_uri(other.last("UPDATE").header(CONTACT)).decode()
+
+
+def test_a_policy_may_try_an_offer_twice_and_answer_with_a_contact_of_its_own(tmp_path):
+    async def policy(call) -> None:
+        if call.in_dialog and call.method == "INVITE":
+            await call.relay()
+            await call.relay()
+            call.reply(200, headers=b"Contact: <sip:own@192.0.2.100>\r\n")
+        else:
+            await stands_between(call)
+
+    flow, settings = Flow(tmp_path), DialogSettings(enabled=True, capacity=16)
+    flow._world = World(tmp_path, with_registrar(policy), dialogs=settings)
+    flow.run(["phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060", "invite alice bob"])
+    flow.run(["reply bob 200", "ack alice", "dialog alice INVITE"])
+    assert flow.run(["reply bob 488"])[-1].startswith("bob <- INVITE")
+    flow.run(["reply bob 488"])
+    assert flow.phones["alice"].received[-1].headers(CONTACT) == [b"<sip:own@192.0.2.100>"]
+
+
+def test_who_is_joined_with_a_plain_call_keeps_her_session_to_herself(tmp_path):
+    flow = calling(tmp_path, "policy=stands_before_bob dialogs=99", "Session-Expires: 900")
+    said = 'body=media headers="Content-Type: application/sdp|Supported: timer|Session-Expires: %s"'
+    alice, hers = flow.phones["alice"], [b"600;refresher=uas"]
+    flow.run(["registered carol 192.0.2.3:5060"])
+    flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@example.com>"', "wait 0"])
+    flow.run([f"reply carol 200 {said % 300}", "wait 0"])
+    assert alice.last("INVITE").headers(SESSION_EXPIRES) == hers
+    flow.run([f"reply alice 200 {said % '600;refresher=uas'}", "wait 0"])
+    flow.run([f"dialog alice UPDATE {said % 600}", "reply carol 200 UPDATE"])
+    assert not flow.phones["carol"].last("UPDATE").has(SESSION_EXPIRES)
+    flow.run([f"dialog carol UPDATE {said % 300}"])
+    assert alice.last("UPDATE").headers(SESSION_EXPIRES) == hers
+    flow.run([f"reply alice 200 UPDATE {said % '600;refresher=uas'}"])
+    assert not flow.phones["carol"].received[-1].has(SESSION_EXPIRES)
+
+
+def test_a_callee_who_is_moved_is_reminded_of_his_own_session(tmp_path):
+    flow = calling(tmp_path, "policy=stands_before_bob dialogs=99", "Session-Expires: 900")
+    flow.run(["registered carol 192.0.2.3:5060"])
+    flow.run(['dialog alice REFER headers="Refer-To: <sip:carol@example.com>"', "wait 0"])
+    flow.run(['reply carol 200 body=media headers="Content-Type: application/sdp"', "wait 0"])
+    assert flow.phones["bob"].last("INVITE").headers(SESSION_EXPIRES) == [b"900;refresher=uas"]
+
+
+def test_a_call_that_comes_back_may_keep_the_call_id_that_we_have_given_it(tmp_path):
+    async def policy(call) -> None:
+        call.hide(call_id=call.uri.user == b"bob")
+        await relay_all(call)
+
+    flow, settings = Flow(tmp_path), DialogSettings(enabled=True, capacity=16)
+    flow._world = World(tmp_path, with_registrar(policy), dialogs=settings)
+    for number, name in enumerate(("alice", "bob", "carol"), 1):
+        flow.run([f"registered {name} 192.0.2.{number}:5060"])
+    flow.run(["invite alice bob"])
+    came = flow.phones["bob"].last("INVITE").call_id.decode()
+    flow.run([f'invite bob carol call_id={came} from="<sip:alice@example.com>;tag=alice2"'])
+    flow.run(["reply carol 200", "ack bob", "bye carol"])
+    assert flow.phones["bob"].last("BYE").call_id.decode() == came
