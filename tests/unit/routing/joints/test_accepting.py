@@ -56,9 +56,11 @@ class Call:
 
 
 @pytest.mark.parametrize("home", ["alice@example.com", "alice@192.0.2.100", "4930@example.com"])
-def test_who_transfers_shows_the_password_and_pays(home):
+def test_who_transfers_shows_the_password_and_pays(tmp_path, home):
     """Whoever is called by a carrier is so at the server's address, or by a number, perhaps."""
-    call = Call(home)
+    (tmp_path / "sipherd.toml").write_text('[auth]\nrealm = "office"\n')
+    ours = {"domains": ["example.com"], "listeners": ["192.0.2.100:5060"]}
+    call = Call(home, settings=tmp_path / "sipherd.toml", **ours)
     accepted, told = call.refer("sip:carol@example.com", 11, login_for(call, 11))
     assert (accepted.message.status, told.message.method) == (202, "NOTIFY")
     assert told.to.hostport == b"192.0.2.1:5060"
@@ -68,6 +70,10 @@ def test_who_transfers_shows_the_password_and_pays(home):
     assert invite.header("Referred-By") == f"<sip:{home}>"
     record = call.records()[-1]
     assert (record.forwarded_by, record.transferred_by) == (b"alice@example.com",) * 2
+    call.kit.world.start_worker()
+    call.kit.world.joints.own.look(call.records()[0].key)
+    assert str(call.kit.advance(0)[-1]) == str(invite)
+    assert call.records()[-1].forwarded_by == b"alice@example.com", "for the next worker as well"
 
 
 def test_an_answer_for_our_address_is_none_for_a_call_that_hides_nothing():

@@ -3,6 +3,7 @@
 import pytest
 
 from proxy.sip.message import Message, parse
+from tests.scenarios.flow import Flow
 from tests.unit.routing.joints.test_lamps import SDP, Phone
 from tests.unit.routing.joints.test_offering import ASKS, CARRIER, THIRD, Moving, described
 from tests.unit.routing.joints.test_resuming import Telling
@@ -118,3 +119,23 @@ def test_an_answer_that_crosses_after_a_death_goes_by_the_worker_of_who_has_aske
     answers = [each for each in third.received if each.cseq_method == "INFO"]
     names = [(each.call_id, each.cseq) for each in brought + answers]
     assert names == [(b"consultation", 7)] * (1 if is_elsewhere else 2)
+
+
+@pytest.mark.parametrize(("asker", "other"), [("alice", "carol"), ("carol", "alice")])
+def test_what_crosses_leaves_by_the_listener_that_its_receiver_knows(tmp_path, asker, other):
+    """Its answer finds back after a death, though it has the number of the INVITE of a call."""
+    flow, said = Flow(tmp_path), f'headers="{SDP}" body=media'
+    ours = {"alice": "192.0.2.100:5060", "bob": "192.0.2.100:5070", "carol": "192.0.2.100:5080"}
+    flow.run([f"world policy=transfers_for_bob dialogs=99 listeners={','.join(ours.values())}"])
+    for number, name in enumerate(ours, 1):
+        flow.run([f"registered {name} 192.0.2.{number}:5060 to={ours[name]}"])
+    flow.run(["invite alice bob cseq=4", "reply bob 200", "ack alice"])
+    flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@example.com>"', "wait 0"])
+    flow.run([f"reply carol 200 {said}", "wait 0", f"reply alice 200 {said}", "wait 0"])
+    phone = flow.phones[asker]
+    for _ in range(3):
+        assert flow.run([f"dialog {asker} INFO"])[-1].endswith(ours[other])
+        asked = parse(phone.history[-1])
+        flow.run(["forget", f"reply {other} 200 INFO"])
+        answer = phone.received[-1]
+        assert (answer.status, answer.cseq, answer.to_tag) == (200, asked.cseq, asked.to_tag)

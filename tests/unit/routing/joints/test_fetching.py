@@ -5,8 +5,10 @@ import pytest
 from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.joint import Joint
 from proxy.dialog.profiles import GATEWAY
+from proxy.routing.joints.offering import is_answer
 from proxy.routing.joints.parking import who_parked
 from proxy.sip.description import parse_description
+from tests.scenarios.flow import Flow
 from tests.scenarios.policies import parks, parks_with_music, with_registrar
 from tests.scenarios.world import World
 from tests.unit.routing.joints.test_crossing import Consulted
@@ -301,3 +303,16 @@ def test_a_policy_parks_new_calls_and_transfers_those_that_are_up(tmp_path):
     for method, seconds in (("REFER", 1), ("MESSAGE", 1), ("INVITE", 86_401), ("INVITE", 86_400)):
         office.send(phone, phone.request(method, f"sip:{seconds}@example.com"))
     assert (refused, phone.final_response().status) == (["REFER", "MESSAGE", "INVITE"], 200)
+
+
+def test_what_names_no_media_answers_nothing():
+    assert not is_answer(b"v=0\r\n", b"v=0\r\n")
+
+
+def test_nobody_is_called_for_who_has_hung_up_at_a_media_server(tmp_path):
+    flow, said = Flow(tmp_path), f'headers="{SDP}" body=media'
+    flow.run(["world policy=parks_with_music dialogs=99", "phone alice 192.0.2.1:5060"])
+    flow.run(["registered bob 192.0.2.2:5060", "phone moh 192.0.2.9:5060"])
+    flow.run([f"invite alice 799 {said}", f"reply moh 200 {said}", "ack alice"])
+    sent = flow.run(["bye alice", "wait 0"])
+    assert [line.partition(" sip")[0] for line in sent] == ["moh <- BYE"]

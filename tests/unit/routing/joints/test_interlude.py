@@ -2,6 +2,7 @@
 
 import pytest
 
+from proxy.limits.bounds import DIALOG_SDP_BYTES
 from proxy.routing.joints.consulting import on_hold
 from tests.scenarios.policies import plays_music_to_an_offer, with_registrar
 from tests.unit.routing.joints.test_deaths import carried
@@ -72,6 +73,15 @@ def test_an_offer_that_has_crossed_another_is_asked_for_again_but_not_for_ever(t
     assert office.news(media) == []
     office.answer(carrier, status=491)
     assert media.last("INVITE").body == b""
+
+
+def test_music_ends_with_the_call_though_the_new_party_is_silent(tmp_path):
+    office = Waiting(tmp_path)
+    office.answer(office.carrier, CARRIER)
+    office.answer(office.media, MUSIC)
+    office.answer(office.third, status=180)
+    office.send(office.carrier, office.carrier.in_dialog("BYE"))
+    assert [office.news(phone)[-1] for phone in (office.media, office.third)] == ["BYE", "CANCEL"]
 
 
 def test_who_waits_for_an_answer_makes_no_other_offer(tmp_path):
@@ -394,3 +404,10 @@ def test_a_media_server_sees_as_much_of_who_waits_as_his_callee(tmp_path):
     office.answer(office.carrier, CARRIER)
     (contact,) = media.last("INVITE").named(b"Contact")
     assert contact.startswith(b"<sip:49301234567@192.0.2.100")
+
+
+def test_a_first_party_whose_offer_is_too_long_to_be_kept_is_on_hold_at_once(tmp_path):
+    own = described(4000, more="a=" + "x" * DIALOG_SDP_BYTES)
+    office = Connecting(tmp_path, own)
+    assert office.first.last("ACK").body == on_hold(own.encode())
+    assert office.second.last("INVITE").body == b""

@@ -42,6 +42,7 @@ ALICE, BOB, FAR = "192.0.2.1:5060", "192.0.2.2:5060", "198.51.100.7:5060"
 def test_a_phone_takes_what_it_has_registered_for(tmp_path: Path, called, methods, takes) -> None:
     (tmp_path / "routing.py").write_text(POLICY)
     kit = PolicyKit(tmp_path / "routing.py", profiles=[])
+    kit.world.worker.transfers = True
     for user, place in (("alice", ALICE), ("bob", BOB)):
         registration = Telephone(user, address(place)).register(headers=f"Allow: {methods}")
         kit.receive(registration, source=place)
@@ -60,11 +61,20 @@ def test_a_phone_takes_what_it_has_registered_for(tmp_path: Path, called, method
     assert set(answers) == {200 if takes else 405}
 
 
+def withhold(record) -> None:
+    """The caller is known by her password alone."""
+    record.from_uri, record.hidden_account = (
+        b"sip:anonymous@anonymous.invalid",
+        b"alice@example.com",
+    )
+
+
 @pytest.mark.parametrize(
     ("change", "takes"),
     [
         (lambda record: None, True),
         (lambda record: setattr(record, "from_uri", b"sip:nobody@example.com"), False),
+        (withhold, True),
         (lambda record: keep_plan(record, Plan(CALLING)), False),
         (lambda record: leave_open(record, End(record.key, b"", b"", True)), False),
     ],

@@ -88,6 +88,18 @@ def test_the_new_call_comes_from_where_who_leaves_is(tmp_path, is_caller):
     assert (payer.name, payer.domain) == (b"a@b", b"example.com")
 
 
+def test_who_stays_pays_if_who_leaves_is_none_of_ours(tmp_path):
+    flow = Flow(tmp_path)
+    flow.run(["world dialogs=99", "phone far 198.51.100.7:5060", "registered bob 192.0.2.2:5060"])
+    flow.run(['invite far bob call_id=x from="<sip:49@far.example>;tag=far"', "reply bob 200"])
+    flow.run(["ack far"])
+    dialog = flow.world.joints.open(b"x\0far")
+    plan = plan_of(End(dialog.key, dialog.did, b"bob", True), ABROAD, b"chance", b"b2b_bridge")
+    assert dialog.change(lambda record: keep_plan(record, plan) is None)
+    flow.world.joints.own.look(dialog.key)
+    assert flow.world.joints.open(plan.new).record().forwarded_by == b"bob@example.com"
+
+
 def test_nobody_pays_whose_name_was_only_claimed():
     """A caller who needs no password calls himself alice; her own phone is elsewhere."""
     call = Call()

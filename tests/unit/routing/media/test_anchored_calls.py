@@ -49,6 +49,16 @@ def test_a_call_from_its_offer_to_its_end(call):
     assert call.stage.world.dialog_table.count == 0
 
 
+def test_the_second_call_under_one_name_is_ended_by_the_tag_of_its_caller(tmp_path):
+    call = Call(stage := Stage(tmp_path))
+    call.set_up()
+    alice, carol = call.alice, stage.phone("carol", 3)
+    names = {"call_id": alice.call_id, "from": alice.local, "headers": TYPE, "body": sdp(6000)}
+    stage.send(carol, carol.request("INVITE", call.bob.aor, **names))
+    call.reply(call.bob, 486, "INVITE"), call.sweep()
+    assert call.engine.said() == ["offer alice2 6000", "delete alice2"]
+
+
 def test_a_repeated_answer_is_the_same_text_whoever_sends_it_on(call):
     call.begin()
     answer = call.bob.reply(200, "INVITE", headers=TYPE, body=sdp(5000))
@@ -302,7 +312,7 @@ def test_a_new_call_goes_to_the_next_engine(tmp_path, failure):
     assert first.said()
     assert len([each for each in second.said() if each.startswith("offer")]) == 8
     engines = stage.world.worker.media.engines
-    assert engines.is_down(first.name) == (failure == "silence")
+    assert engines.is_down(first.name) == bool(engines.owed) == (failure == "silence")
     first.silent, first.failure = False, b""
     engines.tick()
     engines.tick()

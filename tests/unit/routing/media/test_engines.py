@@ -258,3 +258,21 @@ def test_of_several_callees_that_with_the_most_packets_was_the_one(callees):
         tags[tag] = {b"medias": [{b"streams": [stream]}] * 2}  # sound and pictures
     found = {"caller": {"packets": 18}, "callee": {"packets": 100}}
     assert quality_of({b"tags": tags}, b"alice") == found
+
+
+def test_a_call_that_comes_back_has_its_engine_already(tmp_path):
+    said = []
+
+    async def policy(request) -> None:
+        if request.method == "REGISTER":
+            request.save()
+        else:
+            said.append(anchor(request))
+            request.relay(request.lookup())
+
+    call = Call(Stage(tmp_path, policy))
+    call.begin()
+    _, _, rest = call.bob.last("INVITE").data.partition(b"\r\n")
+    via = b"Via: SIP/2.0/UDP 192.0.2.2:5060;branch=z9hG4bKback\r\n"
+    call.stage.send(call.bob, b"INVITE sip:alice@example.com SIP/2.0\r\n" + via + rest)
+    assert (said, call.engine.said()) == ([True, False], ["offer alice2 4000"])

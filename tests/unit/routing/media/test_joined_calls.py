@@ -8,6 +8,7 @@ from proxy.routing.media.wanted import anchor
 from tests.scenarios.policies import parks
 from tests.unit.routing.media.call import Call
 from tests.unit.routing.media.fake_engine import Stage, anchored, port_in, sdp, transferring
+from workers.control.commands.b2b import Party, begin_call
 
 
 @pytest.mark.parametrize("has_engine", [True, False])
@@ -67,8 +68,9 @@ def test_a_browser_that_is_transferred_hears_of_the_new_party_as_browsers_do(tmp
     both = [(b"answer", b"remove"), (b"offer", b"force")]
     assert told == (both if has_engine else [(b"offer", b"force")])
     call.reply(browser, 200, "INVITE", sdp(7000)), stage.wait(0)
+    stage.engine.commands.clear()
     call.ask(carol, "INVITE", sdp(6002))
-    assert stage.engine.commands[-1][b"ICE"] == b"force", "and so it does from then on"
+    assert [each[b"ICE"] for each in stage.engine.commands] == [ice for _, ice in told], "later too"
 
 
 @pytest.mark.parametrize("named", ["bob", "carol"])
@@ -159,3 +161,13 @@ def test_who_fetches_somebody_by_an_engine_is_told_no_port_of_that_one(tmp_path)
         stage.send(phone, phone.ack(phone.final_response()))
     assert port_in(call.bob.final_response()) == 10_009
     assert call.bob.last("INVITE").body == b"", "his engine makes of his offer what she gets"
+
+
+def test_who_is_called_first_by_a_command_is_on_hold_at_his_engine(tmp_path):
+    call = Call(stage := Stage(tmp_path))
+    both = [Party(b"sip:%b@example.com" % name, b"") for name in (b"alice", b"bob")]
+    joints = stage.world.joints
+    joints.own.look(begin_call(joints.tracker, *both, {}, (b"one", b"two")).key)
+    stage.take(stage.world.collect())
+    call.reply(call.alice, 200, "INVITE", sdp(4000)), stage.wait(0)
+    assert port_in(call.alice.last("ACK")) == 24_000, "offer and answer have passed it"

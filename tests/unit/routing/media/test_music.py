@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.routing.media.music import play, stop
+from proxy.routing.media.wanted import anchor
 from tests.scenarios.policies import parks, with_registrar
 from tests.unit.routing.media.call import Call
 from tests.unit.routing.media.fake_engine import Stage, anchored, port_in, sdp, transferring
@@ -69,6 +70,25 @@ def test_who_is_brought_to_a_place_by_a_transfer_hears_music(tmp_path):
     stage.wait(0)
     call.reply(call.alice, 200, "INVITE", sdp(4000)), stage.wait(0)
     assert [each for each in call.engine.said() if " media " in each][-1].startswith("play ")
+
+
+def test_who_waits_keeps_what_the_policy_wants_of_his_engine(tmp_path):
+    async def policy(request) -> None:
+        anchor(request, record=True)
+        await parks(request)
+
+    stage = Stage(tmp_path, with_registrar(policy))
+    stage.world.worker.media.music = "/music.wav"
+    park(stage, "carrier")
+    assert stage.engine.commands[0][b"record-call"] == b"yes"
+
+
+def test_who_has_waited_since_before_there_was_music_is_promised_none(tmp_path):
+    call = Call(stage := stage_with(tmp_path, "")[0])
+    call.ask(call.alice, "INVITE", sdp(4000), uri="sip:701@example.com", outside=True), call.ack()
+    stage.world.worker.media.music = "/music.wav"
+    call.ask(call.alice, "INVITE", sdp(4002))
+    assert b"a=inactive" in call.alice.final_response().body
 
 
 def test_the_log_says_once_that_an_engine_cannot_play(tmp_path):
