@@ -997,6 +997,13 @@ def test_members_without_a_dialog_are_swept_out(hands):
     assert hands.count("sipherd:profile_members_swept") == 3
 
 
+def test_the_sweep_frees_the_place_that_a_worker_has_died_over_as_a_call_joined(hands):
+    arena, first = hands.members.arena, hands.members.members_at
+    arena.put_u32(first, 1 << 31 | 1)  # claimed for the first group
+    assert Sweep(hands.other).sweep_profiles() == 0
+    assert arena.u32(first) == 0
+
+
 def test_a_record_that_makes_no_sense_goes(hands):
     hands.table.commit(b"x\0y", 0, b"nonsense", 1, 0)
     assert hands.one.open(b"x\0y") is None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from base64 import b64encode
 from copy import deepcopy
 from dataclasses import replace
+from datetime import date
 from typing import Any
 
 import pytest
@@ -439,3 +440,16 @@ def test_transports_have_opensips_names():
     assert read_row(row | {"vars": None}).caller.socket == record.caller.socket
     found = read_row(row | {"vars": None, "callee_sock": "udp:192.0.2.10:5070"})
     assert [leg.socket for leg in found.callees] == [b"192.0.2.10:5070"]
+
+
+def test_texts_may_come_back_as_bytes():
+    """As from columns of a binary type: nobody has changed anything."""
+    row = dialog_row(up())
+    row |= {name: value.encode() for name, value in row.items() if isinstance(value, str)}
+    row["callee_contact"] += b"  "  # as CHAR fills it up
+    assert read_row(row) == stored(up())
+
+
+def test_a_column_of_another_type_or_encoding_costs_no_call():
+    found = read_row(dialog_row(up()) | {"caller_cseq": date.min, "caller_contact": "sip:\udcff@x"})
+    assert (found.callees[1].cseq, found.caller.contact) == (0, b"sip:?@x")

@@ -8,6 +8,7 @@ import pytest
 
 from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.due import OPTIONS_PING
+from proxy.dialog.layout import LEG_ELSEWHERE
 from proxy.dialog.rules import DialogRules
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.within import Content
@@ -74,12 +75,14 @@ def test_a_policy_says_how_long_a_call_may_last(tmp_path: Path, steps: list[str]
     """And who is pinged, and which node acts; also once the call has a record."""
     policy = "\n".join(f"request.{step}" for step in (*steps, "relay()"))
     kit = with_policy(tmp_path, policy, profiles=["caller"])
+    kit.world.worker.transfers = True  # then more is kept of a call
     invite = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
     assert invite.header("Record-Route"), "or its BYE would not come by us"
     kit.answer(invite, 200)
     (record,) = records(kit.world.dialog_table)
     assert (record.timeout_at, record.sharing_tag) == (kit.world.worker.wall + 60, b"east")
     assert record.flags & OPTIONS_PING == OPTIONS_PING
+    assert not record.callees[0].flags & LEG_ELSEWHERE, "it went where it came for"
 
 
 def test_a_call_may_have_a_record_from_its_second_try_on(tmp_path: Path) -> None:
@@ -405,3 +408,13 @@ def test_a_phone_that_is_silent_here_may_ring_for_another_node(
     flow.run(["reply other 180", *["wait 60", "reply other 180"] * 4])
     legs = tracker.open(b"x\0alice1").record().callees
     assert [leg.state == DialogState.EARLY for leg in legs] == [rings_on, True]
+
+
+def test_the_ack_of_a_refusal_confirms_nobody_who_rings(tmp_path: Path) -> None:
+    """It has the tag of one of them, and has found no transaction."""
+    flow = Flow(tmp_path)
+    flow.run(["world dialogs=99", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
+    flow.run(["invite alice bob", "reply bob 180", "forget"])
+    alice = flow.phones["alice"]
+    flow.deliver(alice, alice.ack(parse(flow.phones["bob"].reply(486, "INVITE"))))
+    assert flow.run(["calls"])[0] == "alice-1 EARLY | bob EARLY"

@@ -114,6 +114,9 @@ def test_the_domain_of_who_is_watched_stands_in_to_or_else_in_the_request_uri(tm
     asked = {"to": "<sip:103@elsewhere.example>", "headers": "Event: dialog"}
     office.send(phone, phone.request("SUBSCRIBE", "sip:103@example.com", **asked))
     assert len(office.world.worker.dialogs.subscriptions.of(b"103@example.com")) == 1
+    asked["from"] = "<sip:101@one.example>;tag=1"  # our address stands for the first domain
+    office.send(phone, phone.request("SUBSCRIBE", "sip:103@192.0.2.100", **asked))
+    assert len(office.world.worker.dialogs.subscriptions.of(b"103@one.example")) == 1
 
 
 def test_who_watches_too_many_gets_no_more(office):
@@ -184,3 +187,16 @@ def test_a_turn_of_the_notifier_is_short(office, monkeypatch):
             if each.method == "OPTIONS"
         ]
         assert (len(watcher.notified) - told, len(asked)) == (number, number)
+
+
+def test_a_refresh_keeps_the_tag_and_the_proxies_of_a_subscription(office):
+    """A SUBSCRIBE that begins anew under the same name brings its own."""
+    phone, subscriptions = office.phones["101"], office.world.worker.dialogs.subscriptions
+    names = {"call_id": "lamp", "from": "<sip:101@example.com>;tag=1"}
+    for route in ("<sip:192.0.2.1;lr>", "<sip:192.0.2.7;lr>"):
+        phone.subscriptions.clear()
+        first = office.subscribe("101", "102", headers=f"Record-Route: {route}", **names)
+        again = [office.subscribe("101", "102") for _ in range(2)]
+        assert [(each.status, each.to_tag) for each in again] == [(200, first.to_tag)] * 2
+        (watcher,) = subscriptions.of(b"102@example.com")
+        assert (watcher.path, watcher.silent) == (route.encode(), False)
