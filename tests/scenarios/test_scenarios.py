@@ -71,6 +71,8 @@ def test_scenario(path, tmp_path, request):
     assert text == path.read_text()
     assert counted == recorded_row(request, STATISTICS, path.stem, counted)
     assert flow.world.left() == (0, 0, 0)
+    if not path.stem.startswith(("policy_raises", "policy_waits")):
+        assert not [event for event in flow.world.log.events if event[0] == "error"]
     if flow.world.worker.calls is not None:
         assert not flow.world.joints.questions | flow.world.joints.own_side.repeated
     flow.world.layer.outbox.clear()
