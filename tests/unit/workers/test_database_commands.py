@@ -79,6 +79,11 @@ def test_it_is_done_when_the_databases_have_everything(child, process, monkeypat
     assert refusal() == "The storage process does not answer"
 
 
+def test_no_status_is_shown_before_the_storage_process_has_told_one(child):
+    with pytest.raises(CommandError, match="No database is in use"):
+        Commands(child).call("db_status", {})
+
+
 def test_what_is_not_stored_is_not_compared(child, process):
     off = child.config.dialog.model_copy(update={"db_mode": "none"})
     child.config = child.config.model_copy(update={"dialog": off})
@@ -198,6 +203,16 @@ def test_only_rows_are_counted_that_would_fare_differently(tmp_path, change, set
             plain.execute(statement, {"ours": OURS})
     found = habits(url, Config.model_validate(FITTING | settings))
     assert [each[: len(said)] for each, said in zip(found, sentences, strict=True)] == sentences
+
+
+def test_of_unusual_tables_of_calls_that_fit_the_smallest_is_named(tmp_path):
+    url = used_by_opensips(tmp_path)
+    name = next(b"c%d" % n for n in range(9_999) if opensips_hash(b"c%d" % n) >> 12 & 7 == 1)
+    call = name.decode(), opensips_hash(name) & 8_191  # which would be the same with 32,768
+    with closing(sqlite3.connect(tmp_path / "opensips.db")) as plain, plain:
+        plain.execute("UPDATE dialog SET callid = ?, dlg_id = ? << 32", call)
+    (told,) = habits(url, Config.model_validate(FITTING))
+    assert told.endswith("[dialog] hash_size = 8192")
 
 
 def test_contacts_without_a_domain_are_named_where_that_matters(tmp_path):

@@ -411,6 +411,15 @@ def test_databases_that_go_away_while_nobody_asks_are_shown_as_down(storage, rec
     assert [each["state"] for each in storage.status["databases"]] == ["down", "down"]
 
 
+def test_a_start_without_any_database_has_loaded_nothing_and_says_why(storage):
+    for url in storage.child.config.storage.urls:
+        Path(url.removeprefix("sqlite:///")).write_bytes(b"no database" * 99)
+    storage.turn()
+    assert (storage.status["loaded"], storage.status["away"]) == (False, True)
+    with pytest.raises(Unavailable, match="file is not a database"):
+        storage.process.stores.fetch(text("SELECT 1"))
+
+
 def test_who_misses_changes_compares_everything(storage, lines):
     storage.register("b"), storage.play()
     storage.register("a")
@@ -418,7 +427,9 @@ def test_who_misses_changes_compares_everything(storage, lines):
     ring = storage.child.tables.changes
     for _ in range(70_000):  # more than it has room for
         ring.note(99, b"x")
-    assert storage.play(1)[0] == {"a"}
+    assert storage.play()[0] == {"a"}
+    storage.register("c"), storage.turn()
+    assert storage.process.stores.pending == 0, "nothing waits for one that is not in use"
     storage.play(1)
     assert sum("changes missed" in line for line in lines) == 1
 
@@ -459,6 +470,20 @@ def test_nothing_is_changed_that_nobody_waits_for_any_more(storage, monkeypatch)
     assert os.eventfd_read(bell) == len(storage.process.queries.threads) == 1
     assert storage.play()[0] == {"a"}
     os.close(bell)
+
+
+def test_a_thread_knows_the_password_of_a_database(storage, monkeypatch):
+    queries, known = storage.process.queries, []
+
+    def no_job(databases: list[tuple[Database, Database]]) -> Job:
+        known.extend(each.url.password for each, _ in databases)
+        raise SystemExit
+
+    queries.databases = [Database("mysql+mysqldb://us:secret@127.0.0.1/x", storage.child.log)]
+    monkeypatch.setattr(queries, "next_job", no_job)
+    with pytest.raises(SystemExit):
+        queries.work()
+    assert known == ["secret", "secret"]
 
 
 def test_a_query_waits_for_a_thread_as_long_as_its_policy_waits(storage, monkeypatch):
@@ -551,6 +576,14 @@ def test_an_answer_that_found_a_full_inbox_is_given_in_the_next_turn(storage):
     storage.process.answerer.deliveries.kept.append((inf, 0, InternalMessage.ANSWER, b"late"))
     storage.turn()
     assert storage.child.tables.inbox(0).pop(9)[0][-1][1:] == b"late"
+
+
+def test_what_is_to_be_said_of_rows_is_passed_to_the_clusterer(storage):
+    told = []
+    storage.child.clusterer = SimpleNamespace(put=lambda data: told.append(data) or True)
+    storage.process.provisioning._done.put((2, b"rows"))
+    storage.turn()
+    assert told == [bytes([InternalMessage.ROWS]) + b"\2\0rows"]
 
 
 def test_more_rows_than_one_statement_takes_are_written_and_refreshed(storage):
@@ -815,6 +848,19 @@ def test_a_reload_holds_for_phones_that_are_in_the_database_alone(storage):
     assert granted[0] > 90 >= granted[1]
 
 
+@pytest.mark.parametrize("settings", [{"mode": "sql-only", "use_domain": False}])
+def test_what_opensips_has_left_in_a_row_goes_with_that_row(storage):
+    here = Address.parse(b"127.0.0.1", 5070).sockaddr
+
+    def ask(*said: int) -> None:
+        request = register("alice", 5071, *said, domain="example.com")
+        assert storage.ask(Kind.REGISTER, request, here, b"127.0.0.1:5060")[0][0] == b"200"
+
+    ask(1), storage.execute("UPDATE location SET kv_store = NULL, attr = 'x'")
+    ask(2, 0), ask(3)
+    assert storage.users(column="attr") == {None}
+
+
 @pytest.mark.parametrize(
     ("settings", "rows"),
     [({"mode": "sql-only"}, 1), ({"mode": "sql-only", "match_call_id": True}, 2)],
@@ -1009,6 +1055,18 @@ def test_calls_are_looked_for_once_a_second_and_only_where_that_is_wanted(storag
     storage.child.config = with_one(storage.child.config, "dialog", "cdr_tables", False)
     storage.end(), storage.begin(), storage.turn(1)
     assert written()[0] == set()
+
+
+def test_no_call_waits_for_lines_of_others_or_another_database(storage, records, monkeypatch):
+    monkeypatch.setattr(call_records, "LINES", 2)
+    end_call(records, 1), storage.turn()
+    with records.open("a") as opened:
+        opened.write('no JSON\n5\n["did"]\n{"event": "rotated"}\n')
+    event.listen(storage.process.stores.databases[0].engine, "commit", lose_connection)
+    end_call(records, 2)
+    assert storage.process.call_records.tick(storage.now + 1), "the second one has begun"
+    storage.turn(1)
+    assert storage.users("acc", "callid", 1) == {"1", "2"}
 
 
 def test_a_call_has_the_columns_that_were_added_whatever_its_variables_are_called(storage, records):
@@ -1339,8 +1397,8 @@ def test_whom_another_node_has_removed_is_gone_a_second_later(storage):
     gone.version = version_at(now + 2)
     told = [(b"a@example.com", gone)]
     mirror.database.transaction(lambda connection: mirror.removals.write(connection, told))
-    assert storage.play(0.5)[0] == {"a"}
-    storage.play(0.6)
+    assert storage.play(0.5)[0] == storage.play(0.1)[0] == {"a"}
+    storage.play(0.5)
     assert storage.play(0.1)[0] == set()
 
 
@@ -1478,3 +1536,13 @@ def test_it_is_not_taken_for_hung_between_slow_statements(storage, monkeypatch):
     storage.end(), storage.begin(), signs.clear()
     storage.process.stores.fetch(text("SELECT 1"))
     assert signs
+
+
+@pytest.mark.parametrize("settings", [{"mode": "sql-only", "use_domain": False, "auth": True}])
+def test_who_has_run_out_is_told_of_with_his_own_domain(storage):
+    here, events = Address.parse(b"127.0.0.1", 5070).sockaddr, storage.child.tables.events
+    for port, domain in enumerate(("example.com", "b.example"), 5071):
+        storage.ask(Kind.REGISTER, register("alice", port, domain=domain), here, b"127.0.0.1:5060")
+    storage.execute("UPDATE location SET expires = 1"), events.pop(9), storage.turn(11)
+    told = {Event.decode(data).who for *_, data in events.pop(9)}
+    assert told == {b"alice@example.com", b"alice@b.example"}

@@ -26,6 +26,7 @@ from proxy.shm import table_ids
 from proxy.shm.change_reader import ChangeReader
 from proxy.shm.continuity import whole_since
 from proxy.shm.inbox import Inbox
+from proxy.shm.nonce_table import ACCEPTED, FORGOTTEN
 from proxy.shm.process_table import ProcessTable
 from proxy.versions.hlc import HybridClock
 from workers.clocks import wall_ms
@@ -155,6 +156,13 @@ def test_calls_count_in_a_larger_table_as_before(config, log):
             tables.dialogs.commit(call.key, 0, encode_dialog(call), 2**31, units_of(state))
         assert (tables.dialogs.capacity, tables.dialogs.gauges()) == (capacity, (1, 2))
         tables.close(clean=True)
+
+
+def test_profiles_without_values_have_room_for_all_calls_too(config, log):
+    dialog = DialogSettings(enabled=True, capacity=5_000, profiles_no_value=("a", "b", "c"))
+    tables = open_tables(config.model_copy(update={"dialog": dialog}), log)
+    assert tables.profiles.members >= 40_000
+    tables.close(clean=True)
 
 
 def test_a_table_knows_how_it_was_left(config, log):
@@ -328,6 +336,27 @@ def test_users_and_nonces_get_the_room_that_is_configured_now(config, log, befor
         assert tables.answers.capacity == room <= tables.nonces.capacity < 2 * room
         assert tables.lists.room >= 64 * max(before, room), "a larger page keeps its rows"
         tables.close(clean=True)
+
+
+def test_no_nonce_of_before_a_new_file_can_be_used_again(config, log):
+    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    given = {"auth": {"enabled": True, "nonces": 100}, "storage": {"urls": ["sqlite:///a.db"]}}
+    before_ms = wall_ms() - 1_000
+    tables = open_tables(Config.model_validate(kept | given), log)
+    now_ms = wall_ms() + 1
+    used = [tables.nonces.use(at, at, 1, 1, now_ms // 1_000) for at in (before_ms, now_ms)]
+    assert used == [FORGOTTEN, ACCEPTED]
+    tables.close(clean=True)
+
+
+def test_each_start_without_files_hashes_in_a_way_that_nobody_can_know(config, log, tmp_path):
+    found = set()
+    for _ in range(3):
+        tables = open_tables(config, log)
+        found.add(tables.location.hash_of(b"a@x"))
+        tables.close(clean=True)
+        (tmp_path / "location.table").unlink()
+    assert len(found) > 1
 
 
 def test_an_untrusted_file_is_put_aside(config, log, lines, tmp_path):
