@@ -15,8 +15,10 @@ from proxy.dialog.hidden import BETWEEN
 from proxy.dialog.joint import End, Plan, joint_in, leave_open
 from proxy.dialog.record import key_of, units_of
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
+from proxy.limits.counters import PROCESSED_DIALOGS
 from proxy.shm.named_values import listed
 from proxy.versions.hlc import HybridClock
+from tests.unit.dialog.calling import invite
 from workers.child import Child
 from workers.control.commands import Commands
 from workers.control.commands.b2b import BRIDGED, BRIDGING, SERVER, party
@@ -170,6 +172,21 @@ def test_a_call_that_rings_is_ended_by_the_node_that_has_its_invite(desk, state,
     assert abs(record.due - time.time()) < 60
     assert (record.owner, record.version > 0) == (owner if stays else 7, True)
     assert desk.internal_messages() == [bytes([InternalMessage.DIALOG]) + record.key] * (not stays)
+
+
+def test_the_end_of_a_call_wins_over_what_its_node_has_said_by_a_fast_clock(desk):
+    desk.add(b"dora", 4, DialogState.EARLY, 9)
+    call = desk.record(b"dora")
+    call.version = HybridClock().tick(int(time.time() + 30) * 1_000, 0)
+    assert desk.table.commit(call.key, desk.table.snapshot(call.key)[1], encode(call), 2**31, 0)
+    assert desk.ask("dlg_end_dlg", dialog_id="call-dora") == "OK"
+    assert desk.record(b"dora").version > call.version
+
+
+def test_what_is_done_with_calls_is_counted_in_the_row_of_who_does_it(desk):
+    call = tracker_of(desk.child, HybridClock()).create(invite(1), b"s:1")
+    rows = [desk.child.tables.slots.counters(slot) for slot in (0, desk.child.slot)]
+    assert (call is not None, [each.get(PROCESSED_DIALOGS) for each in rows]) == (True, [0, 1])
 
 
 def test_of_calls_under_one_name_the_first_is_meant(desk):

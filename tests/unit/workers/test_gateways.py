@@ -273,6 +273,9 @@ class Site:
     def find(self, down: bool) -> None:
         health.switch(self.table, self.table.find(b"north"), down, b"no answer", WALL)
 
+    def shown(self, name: str) -> object:
+        return Commands(self.child).call("gateway_list", {})["Gateways"][0][name]
+
 
 @pytest.fixture
 def berlin(child: Child) -> Site:
@@ -285,13 +288,20 @@ def test_a_finding_holds_for_its_site(child, berlin):
     berlin.find(down=True)
     assert [each.tick() for each in (berlin, neighbour, munich)] == [1, 1, 0]
     assert neighbour.table.reason(neighbour.table.find(b"north")) == b"no answer"
-    sites = [
-        Commands(each.child).call("gateway_list", {})["Gateways"][0]["other_sites"]
-        for each in (berlin, munich)
-    ]
-    assert sites == [{}, {"berlin": "down"}]
+    assert [each.shown("other_sites") for each in (berlin, munich)] == [{}, {"berlin": "down"}]
     neighbour.find(down=False)
     assert [each.tick() for each in (neighbour, berlin, munich)] == [0, 0, 0]
+    assert munich.shown("other_sites") == {"berlin": "up"}
+
+
+def test_a_gateway_is_listed_whatever_it_has_said(berlin):
+    health.switch(berlin.table, berlin.table.find(b"north"), True, b"503 St\xf6rung", WALL)
+    assert berlin.shown("reason") == "503 St\N{REPLACEMENT CHARACTER}rung"
+
+
+def test_what_is_switched_off_is_shown_so_before_any_worker_has_looked(child, berlin):
+    Commands(berlin.child).call("dr_gw_status", ["north", "0"])
+    assert not Site(child, 2, "munich").shown("enabled")
 
 
 def test_who_has_no_gateways_asks_for_nobody(child, berlin):
@@ -570,6 +580,19 @@ def test_what_was_read_before_is_no_answer(child, monkeypatch):
     for which in ("aor", "contact", "registrar"):
         with pytest.raises(CommandError, match="No such registrant in database"):
             commands.reg_reload(**{which: "sip:x"})
+
+
+def test_a_capacity_is_changed_until_a_reload_in_the_first_row_of_a_full_table(child, monkeypatch):
+    child.tables = replace(child.tables, gateways=GatewayTable.create(None, 1))
+    child.tables.gateways.claim(b"north", 2**32 - 1)  # so that no other gets its row
+    child.config = child.config.model_copy(update={"gateways": child.config.gateways | SETS})
+    storage, commands, found = Storage(child), gateways.GatewayCommands(child), []
+    monkeypatch.setattr(gateways, "storage_mailbox", lambda _: storage)
+    monkeypatch.setattr(Child, "beat", lambda _: storage.beat())
+    for order in (lambda: commands.lb_resize("north", "calls", 3), commands.lb_reload):
+        assert order() == "OK"
+        found.append(commands.lb_list()["Destinations"][0]["Resources"][0]["max"])
+    assert found == [3, 30]
 
 
 # -- When gateways are asked whether they are there ------------------------------------------------

@@ -245,6 +245,7 @@ def test_an_account_is_registered_where_and_as_its_section_says() -> None:
         (said, said),
         ({"aor": "sip:us@a.b;user=phone"}, {"registrar": "sip:a.b"}),
         ({"username": "us@a.b"}, {"aor": "sip:us@a.b", "registrar": "sip:a.b"}),
+        ({"aor": "sip:a.b"}, {"registrar": "sip:a.b"}),
         ({}, {"aor": "sip:us@192.0.2.50", "registrar": ""}),
     ):
         (entry,) = described(**given)["trunk"].members

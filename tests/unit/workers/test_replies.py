@@ -591,6 +591,8 @@ def test_the_whole_answer(
         if title in {"gateways", "calls in profiles"}:  # what a node has said that is gone
             for group in (b"caller\0x", b"gateway\0north"):
                 assert child.tables.profiles.accept(group, 2, 1, 50, NOW - 1, NOW - 9)
+        if "not synchronised" in title:
+            child.tables.cluster_status.write(b"")
         if "rows" in title:
             others.find_rows(child)
         if "nobody answers" in title:

@@ -8,6 +8,7 @@ import socket
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -28,6 +29,7 @@ from proxy.transaction.layer import TransactionUser
 from tests.scenarios.telephone import Telephone
 from tests.unit.dialog.calling import invite, response
 from workers.child import Child
+from workers.control.commands.tracked import want_end
 from workers.internal_messages import InternalMessage, send_internal
 from workers.settings.node import ListenSettings
 from workers.settings.phones import RegistrarSettings
@@ -227,6 +229,22 @@ def test_it_hears_whatever_others_tell_a_worker(office):
     by_databases = {"DURABLE", "CREDENTIALS", "RELOAD_LIST"}  # and it has no connections
     unheard = {each.name for each in InternalMessage if each not in heard}
     assert unheard == to_others | by_databases | {"UNSENT", "HTTP_ANSWER"}
+
+
+def test_it_ends_a_call_when_it_is_told_to_look_and_knows_who_watches(office):
+    office.order(WorkerCommand.SERVE)
+    office.ask()
+    worker, ours = office.worker.worker, b"127.0.0.1:%d" % office.phone.getpeername()[1]
+    phone = b"127.0.0.1:%d" % office.phone.getsockname()[1]
+    head = BYE.partition(b"\r\n")[2].replace(b"BYE", b"INVITE")[:-2]
+    head += b"Contact: <sip:%b>\r\n\r\n" % phone
+    new = b"INVITE sip:a@example.com SIP/2.0\r\n" + head.replace(b";tag=a", b"")
+    call = worker.dialogs.create(parse(new), ours)
+    call.answered(parse(b"SIP/2.0 200 OK\r\n" + head), ours, phone)
+    assert call.change(partial(want_end, now=0))
+    worker.internal_messages[InternalMessage.DIALOG](call.key)
+    assert "BYE" in {each.method for each in office.ask()}
+    assert worker.dialogs.subscriptions.table is office.child.tables.subscriptions
 
 
 def test_what_waited_for_a_worker_that_stood_still_is_not_acted_on_by_the_next(child):
