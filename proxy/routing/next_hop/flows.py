@@ -39,12 +39,15 @@ def find_again(worker: WorkerContext, aor: bytes, target: Target) -> None:
     """Reach a phone of this user by the connection that it has now.
 
     It has registered again, perhaps from another port or network, and so with another Contact.
+    Of several, one with the transport that it had is more likely to be it.
     """
-    user = parse_uri(target.uri).user
+    before = parse_uri(target.uri)
+    user, is_alike = before.user, False
     phones = worker.registrar.phones_of(parse_uri(aor), "", worker.wall)
     for phone in reachable(worker, phones):
         uri = parse_uri(phone.uri)
-        if uri.user == user:
+        if uri.user == user and (uri.transport == before.transport or not is_alike):
+            is_alike = uri.transport == before.transport
             target.received = phone.received or uri.hostport  # by UDP, and behind no NAT
         if phone.uri == target.uri:
             return

@@ -74,3 +74,14 @@ def test_an_app_that_rings_by_both_its_connections_is_cancelled_on_the_old_one(t
     assert statuses(kit.answer(new, 486)) == [486]
     kit.advance(400)
     assert kit.world.left() == (0, 0, 0)
+
+
+@pytest.mark.parametrize("answered", [False, True])
+def test_a_desk_phone_is_not_taken_for_the_one_that_has_come_back(phones, answered):
+    kit = phones.kit
+    kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060", q="0.5")
+    invite = phones.goes_to_phone(kit.request("INVITE", "sip:bob@example.com"))
+    answer = kit.answer(invite, 200 if answered else 180)[-1]
+    phones.sleep()
+    phones.register(token="")
+    assert phones.goes_to_phone(kit.follow_up(answer, "BYE") if answered else kit.hang_up())
