@@ -303,7 +303,7 @@ async def bring(
     while True:
         relayed = request.relay([target], timeout, patience.silence)
         context = request.context
-        if context is None:  # refused before it could be sent
+        if context is None or request.answered or request.dropped:  # before it could be sent
             way.status = relayed.status
             return False
         way.attempts.append((gateway, context.branches[-1]))

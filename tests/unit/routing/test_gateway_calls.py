@@ -348,3 +348,16 @@ def test_a_caller_has_the_routes_of_his_group(tmp_path: Path) -> None:
     kit.world.worker.gateways.router.groups = {"bob@example.com": 7, "eve@example.net": 7}
     found = [kit.request("MESSAGE", "sip:1@example.com", caller=f"sip:{who}") for who in CALLERS]
     assert [sent[-1].message.status for sent in found] == [299, 298, 299, 298]
+
+
+def test_a_request_that_cannot_be_relayed_again_goes_to_no_gateway(tmp_path: Path) -> None:
+    body = """
+        await request.relay([target_for(b'sip:bob@nowhere.example')])
+        request.drop()
+        request.log('tried', status=(await request.relay_to('trunk')).status)
+        """
+    kit = with_policy(tmp_path, body, gateways={"trunk": {"members": {"a": {"uri": f"sip:{AT}"}}}})
+    assert kit.request("MESSAGE", "sip:1@example.com") == []
+    assert [(line[:5], line[-4:]) for line in kit.log if "resolved" not in line] == [
+        ("tried", "500}")
+    ]
