@@ -103,6 +103,14 @@ def test_the_ring_holds_as_many_as_fit_whatever_stood_there_before(size, kept):
     assert ring.body(ring.oldest() - ring.size) == b"", "what stood there a round before"
 
 
+def test_an_event_that_begins_the_next_round_displaces_all_that_it_covers():
+    ring = EventRing.create(None, SMALLEST)
+    for number, eighths in enumerate((1, 1, 5, 2)):
+        ring.append(bytes([number]) * (ring.size // 64 * 8 * eighths - PREFIX), 0, 0, 0, 0)
+    third = ring.oldest()
+    assert [set(ring.body(each)) for each in (third, ring.after(third))] == [{2}, {3}]
+
+
 def test_a_repetition_counts_where_the_first_stands():
     history = History.create(None, SMALLEST)
     wrong = Event(EventKind.REFUSED, NOON, ALICE, source=b"203.0.113.8:5060", code=401)

@@ -90,11 +90,12 @@ def test_a_new_record_is_the_encoded_one():
     strings = (b"sip:alice@example.com", b"sip:bob@example.com", b"sip:a@h", b"", b"s:1") + (
         b"",
     ) * 3
-    payload = begin(bytes(range(14)) + b"\0\0", 11, 3, 12, 13, 14, 15, 16, 17, strings)
+    wide, narrow = (2**63 + 11, 2**15 + 3, 2**40 + 12), [2**31 - n for n in range(13, 18)]
+    payload = begin(bytes(range(14)) + b"\0\0", *wide, *narrow, strings)
     record = decode(KEY, payload)
     assert encode(record) == payload
-    assert (record.state, record.version, record.owner, record.created_ms) == (1, 11, 3, 12)
-    assert (record.due, record.lifetime, record.flags, record.invite_cseq) == (13, 14, 15, 16)
+    assert (record.state, record.version, record.owner, record.created_ms) == (1, *wide)
+    assert [record.due, record.lifetime, record.flags, record.invite_cseq, record.branch] == narrow
     assert record.caller.contact == b"sip:a@h"
 
 

@@ -155,6 +155,7 @@ BOTH, OLD = (MD5, SHA_256), b"baresip v1.0.0 (x86_64/linux)"
     ("configured", "agent", "algorithms"),
     [
         (BOTH, b"", [b"SHA-256", b"MD5"]),  # the strongest first
+        ((*BOTH, SHA_512_256), b"", [b"SHA-512-256", b"SHA-256", b"MD5"]),
         (BOTH, OLD, [b"MD5"]),
         ((SHA_256,), OLD, [b"SHA-256"]),
         (BOTH, b"baresip v3.11.0 (x86_64/Linux)", [b"MD5"]),

@@ -34,6 +34,7 @@ def world(tmp_path: Path) -> World:
     [
         (OURS, "192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060"),
         (f"{OURS}, <sip:192.0.2.100;lr>", "192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060"),
+        (f"{OURS}, {OURS}, {OURS}", "192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060"),
         ("<sip:other.example.net;lr>", "192.0.2.1:5060 403 Preload Route denied"),
         ("<sip:beside.example.net;lr>", "192.0.2.1:5060 403 Preload Route denied"),
         ("<sip:nobody.example.net;lr>", "192.0.2.1:5060 403 Preload Route denied"),
@@ -47,7 +48,8 @@ def test_the_first_request(world, route, answer, waits):
     sent = world.deliver(invite, ALICE)
     if waits:
         assert [one.line for one in sent] == ["100 Trying"]
-        world.answer_dns()
+        for _ in range(route.count("example.net")):
+            world.answer_dns()
         sent = world.collect()
     assert str(sent[-1]) == answer
 

@@ -12,6 +12,7 @@ from proxy.dialog.record import units_of
 from proxy.dialog.replica import DialogCodec
 from proxy.dialog.rules import DialogRules
 from proxy.dialog.states import DialogState
+from proxy.limits.bounds import DIALOG_LEGS
 from proxy.shm.words import get_u32
 from proxy.sip.headers import split_commas
 from tests.scenarios.flow import Flow
@@ -185,6 +186,15 @@ def test_an_ack_says_all_that_the_answer_has_said(tmp_path, steps, answer):
     known = callees(flow)
     flow.run(["elsewhere", "ack alice"])
     assert callees(flow) == known
+
+
+@pytest.mark.parametrize("ringing", [DIALOG_LEGS - 1, DIALOG_LEGS])
+def test_an_ack_adds_its_callee_only_while_there_is_room(tmp_path, ringing):
+    rings = [f"reply bob 180 tag=t{number}" for number in range(ringing)]
+    flow = unheard(tmp_path, NAMED, *rings, answer="tag=last")
+    assert flow.run(["elsewhere", "ack alice"])
+    tags = [*(b"t%d" % number for number in range(ringing)), b"last"]
+    assert [leg[0] for leg in callees(flow)] == tags[:DIALOG_LEGS]
 
 
 def test_no_other_request_says_that_somebody_has_answered(tmp_path):

@@ -115,14 +115,15 @@ def test_the_file_says_how_often(office, interval, rounds):
     assert (office.dispatch.pongs is None) == (interval == 0), "else nobody looks for answers"
 
 
-@pytest.mark.parametrize(("anycast", "named"), [(False, b""), (True, b";node=7")])
+@pytest.mark.parametrize(("anycast", "named"), [(False, b""), (True, b";node=17")])
 def test_nodes_of_one_address_know_their_own_pings(office, anycast, named):
     cluster = office.child.config.cluster.model_copy(update={"anycast": anycast})
-    office.child.config = office.child.config.model_copy(update={"cluster": cluster})
+    config = with_one(office.child.config, "node", "id", 17)
+    office.child.config = config.model_copy(update={"cluster": cluster})
     office.pinged(1)
     office.child.listeners = [address("192.0.2.1:5060")]
     (via,) = identity_of(office.child).vias
-    assert (office.pinger.pings.node, b";node=7" in via) == (named, anycast)
+    assert (office.pinger.pings.node, b";node=17" in via) == (named, anycast)
 
 
 def test_an_answer_that_is_not_ours_is_told_to_the_others(office):

@@ -165,8 +165,14 @@ def test_what_the_system_refuses_is_a_sentence(config):
 def test_all_children_that_have_ended_are_told_of_once_and_how(capfd):
     def supervise() -> None:
         system, ended = RealSystem(signals.SupervisorWait()), deque[Exit]()
-        children = (lambda: 4, lambda: 1 // 0, lambda: time.sleep(60), lambda: time.sleep(60))
+        files = os.listdir("/proc/self/fd")
+
+        def first() -> int:
+            return 4 if os.listdir("/proc/self/fd") == files else 5
+
+        children = (first, lambda: 1 // 0, lambda: time.sleep(60), lambda: time.sleep(60))
         *pids, staying = map(system.fork, children)
+        assert first() == 4, "a fork leaves no file open, here or there"
         system.kill(pids[2], signal.SIGKILL)
         for pid in pids:
             os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)

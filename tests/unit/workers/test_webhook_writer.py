@@ -138,11 +138,14 @@ def test_strangers_displace_nobody(child, keeper):
     assert len(told(keeper)) == 2 * MOST_REFUSALS + 2
 
 
+NOTED = {"colour": "green", "size": "small"}
+
+
 @pytest.fixture
 def calls(child, config, log, tmp_path):
-    """A server that tracks calls, and writes one variable of each into its record."""
+    """A server that tracks calls, and writes two variables of each into its record."""
     (folder := tmp_path / "calls").mkdir()
-    dialog = {"enabled": True, "cdr_file": str(folder / "cdr"), "cdr_variables": ["colour"]}
+    dialog = {"enabled": True, "cdr_file": str(folder / "cdr"), "cdr_variables": [*NOTED]}
     child.config = Config.model_validate(
         {
             "node": config.node.model_copy(update={"runtime_dir": folder}).model_dump(),
@@ -185,6 +188,7 @@ def test_an_answered_call_is_told_once_and_its_record_is_written(calls, node):
     node.keeper.follow(0.0, NOW_MS)
     call = node.call(is_answered=False)
     call.set_variable(b"colour", b"green")
+    call.set_variable(b"size", b"small")
     call.set_variable(b"shape", b"round")
     node.keeper.follow(1.0, NOW_MS + 1_000)
     assert node.told() == []
@@ -194,15 +198,15 @@ def test_an_answered_call_is_told_once_and_its_record_is_written(calls, node):
         call.requested(within(b"INFO", turn))
     (started,) = told(node.history)
     assert started["type"] == "call_started"
-    assert started["data"]["variables"] == {"colour": "green"}
+    assert started["data"]["variables"] == NOTED
     node.tracker.store.set_time(NOW_MS + 9_000)
     call.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     node.keeper.tick(100.0, NOW_MS + 100_000)
     node.keeper.follow(101.0, NOW_MS + 101_000)
     assert node.told() == [("call_started", 0), ("call_ended", 9_000)]
-    assert told(node.history)[1]["data"]["variables"] == {"colour": "green"}
+    assert told(node.history)[1]["data"]["variables"] == NOTED
     record = json.loads(calls.config.dialog.cdr_file.read_text())
-    assert (record["call_id"], record["variables"]) == ("call-1", {"colour": "green"})
+    assert (record["call_id"], record["variables"]) == ("call-1", NOTED)
 
 
 @pytest.mark.parametrize(

@@ -80,6 +80,8 @@ def test_music_ends_with_the_call_though_the_new_party_is_silent(tmp_path):
     office.answer(office.carrier, CARRIER)
     office.answer(office.media, MUSIC)
     office.answer(office.third, status=180)
+    office.turn(6)
+    assert office.news(office.media) == ["INVITE", "ACK"], "the limit is for an open offer"
     office.send(office.carrier, office.carrier.in_dialog("BYE"))
     assert [office.news(phone)[-1] for phone in (office.media, office.third)] == ["BYE", "CANCEL"]
 
