@@ -65,7 +65,7 @@ def _line(
     line = line_of(lines, path) or 1
     value = error["input"]
     if path[-1:] and path[-1].isdigit() and isinstance(value, str):
-        for number, content in enumerate(text.splitlines()[line - 1 :], line):
+        for number, content in enumerate(text.split("\n")[line - 1 :], line):
             if json.dumps(value, ensure_ascii=False) in content or f"'{value}'" in content:
                 return number
     return line

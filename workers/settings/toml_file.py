@@ -62,7 +62,7 @@ def _node_alone(text: str) -> object:
     """What can be read of [node] runtime_dir in a text that is not TOML as a whole."""
     if number := find_lines(text).get(("node", "runtime_dir")):
         with suppress(tomllib.TOMLDecodeError):
-            found = tomllib.loads(text.splitlines()[number - 1])
+            found = tomllib.loads(text.split("\n")[number - 1])
             return found.get("node", found)
     return {}
 
@@ -73,7 +73,8 @@ def _syntax_mistake(path: Path, reason: str, text: str) -> str:
         return f"{path}: {reason}."
     lines = text.split("\n")
     if place[2] is None:
-        return f"{path}:{len(text.splitlines()) or 1}: this is not TOML: {place[1]}."
+        last = len(lines) - text.endswith("\n")
+        return f"{path}:{last}: this is not TOML: {place[1]}."
     found = lines[int(place[2]) - 1][int(place[3]) - 1 :][:1]
     if not found.isascii():
         advice = f"{_named(found)} may stand only in quotes and comments"

@@ -21,7 +21,7 @@ def find_lines(text: str) -> Lines:
     last: dict[tuple[str, ...], int] = {}  # of each array of tables, its latest
     table: tuple[str, ...] = ()
     depth, quotes = 0, ""
-    for number, line in enumerate(text.splitlines(), 1):
+    for number, line in enumerate(text.split("\n"), 1):
         if quotes:
             quotes = "" if quotes in line else quotes
             continue

@@ -305,6 +305,14 @@ def test_one_mistake(tmp_path, text, sentence):
     assert mistakes(tmp_path, text) == [sentence]
 
 
+@pytest.mark.parametrize("rest", ["id\u00a0= 1", "idd = 1", "domains = [", "domains = [\n'a b'\n]"])
+def test_no_letter_in_a_comment_ends_a_line(tmp_path, rest):
+    plain, odd = (f'# a{x}b\n[node]\nruntime_dir = "r"\n{rest}\n' for x in ("", "\u2028\x85"))
+    assert mistakes(tmp_path, plain) == mistakes(tmp_path, odd)
+    (file := tmp_path / "odd.toml").write_text(odd)
+    assert runtime_dir(file) == tmp_path / "r"
+
+
 def test_a_secret_is_never_shown(tmp_path):
     texts = (
         "[node]\nsecret = '{}'",
