@@ -17,7 +17,7 @@ from proxy.gateways.sources import GatewaySources
 from proxy.routing.gateway_addresses import GatewayAddresses
 from proxy.routing.next_hop.dns_cache import FULL, NO_SUCH_HOST, SILENT
 from proxy.routing.next_hop.locate import Located
-from proxy.shm.gateway_table import GatewayTable
+from proxy.shm.gateway_table import DISABLED, GatewayTable
 from tests.unit.routing.bench import world
 from workers.gateways import (
     GatewaySource,
@@ -86,6 +86,17 @@ def test_a_full_table_costs_nobody_but_who_has_no_room(tmp_path):
     members = node.worker.gateways.sets["carriers"].members
     router = router_from(book, {"carriers": carriers, "users": {}}, members, node.table)
     assert [bool(router.routes(number, 0, random.random)) for number in "12"] == [True, False]
+
+
+def test_an_operator_has_the_last_word_on_a_carrier(tmp_path):
+    node = Node(tmp_path)
+    book = RouteBook.write(None, {(0, b"1"): b'[[1, 0, -1, "N", [["#c", 1]]]]'}, 0, b"")
+    members = node.worker.gateways.sets["carriers"].members
+    for in_table in (True, False):
+        read = {"carriers": {"c": [in_table, False, "", [["south", 1]]]}, "users": {}}
+        router = router_from(book, read, members, node.table)
+        node.table.put(node.table.find(b"#c"), DISABLED, in_table)
+        assert bool(router.routes("1", 0, random.random)) != in_table
 
 
 def test_an_address_that_has_left_a_name_is_trusted_no_longer(tmp_path):
@@ -186,6 +197,10 @@ def test_each_book_is_new_once_and_only_when_it_can_be_read(tmp_path):
     assert (source.look({}), source.groups) == (True, {}), "a reload does not wait for it"
     RouteBook.write(str(book_file(tmp_path, 1)), {}, 0, b"{}")
     assert [source.look(SETS) for _ in range(2)] == [True, False]
+    table.generation = 2
+    assert not source.look(SETS)
+    RouteBook.write(str(book_file(tmp_path, 2)), {}, 0, b'{"users": {}}')
+    assert (source.look(SETS), source.read) == (True, {"users": {}}), "it is tried again"
 
 
 def test_a_gateway_in_several_sets_is_one_and_is_called_as_each_set_says():

@@ -144,11 +144,11 @@ def test_pipes_and_profiles_have_the_names_and_limits_of_the_file(kit):
         "async def on_request(request):\n"
         "    if not request.pipe('new'): request.reply(503)\n"
         "    elif not request.join_profile('caller', 'a', limit=2): request.reply(486)\n"
-        "    else: request.relay(request.lookup())\n"
+        "    elif request.join_profile('all'): request.relay(request.lookup())\n"
     )
     more = (
         '[ratelimit]\npipes = [{ name = "new", limit = 3 }]\nlimit_per_interval = true\n'
-        '[dialog]\nenabled = true\nprofiles = ["caller"]\n'
+        '[dialog]\nenabled = true\nprofiles = ["caller"]\nprofiles_no_value = ["all"]\n'
     )
     office = kit(more, policy)
     office.register("sip:bob@office.example", "sip:bob@192.0.2.2:5060")
@@ -165,8 +165,9 @@ def test_pipes_and_profiles_have_the_names_and_limits_of_the_file(kit):
     ],
 )
 def test_the_media_of_a_call_passes_an_engine(kit, media, named):
-    more = f"[dialog]\nenabled = true\n[media]\n{media}\n"
+    more = f"[dialog]\nenabled = true\n[media]\nmusic = '/wait.wav'\n{media}\n"
     office = kit(more)
+    assert office.world.worker.media.music == "/wait.wav"
     office.register("sip:bob@office.example", "sip:bob@192.0.2.2:5060")
     _, invite = office.receive(CALL)
     assert b"c=IN %b\r\n" % named in description_of(invite.message)

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from math import inf
 from queue import SimpleQueue
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -351,6 +352,9 @@ def test_a_url_may_say_how_long_its_server_takes(monkeypatch, kind, more, given)
     assert given.items() <= found.items()
     if "postgresql" in kind:  # which would refuse the one, and pgbouncer lose the other
         assert ("read_timeout" in found, found["prepare_threshold"]) == (False, None)
+        begun: list[str] = []
+        engine.dispatch.begin(SimpleNamespace(exec_driver_sql=begun.append))
+        assert f"SET LOCAL statement_timeout = {given['longest_s']:.0f}000;" in begun[0]
     else:
         assert found["write_timeout"] == longer.get("longest_s", 4)
 

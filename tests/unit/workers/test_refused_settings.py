@@ -123,6 +123,8 @@ RULES = [
      "2: [gateways] has 4,097 gateways",
      f"[gateways.a.members]\n{FULL}"),
     (f"{MEMBER}, prefix = 'a b' }}", "can be dialled", f"{MEMBER}, prefix = '+49' }}"),
+    (f"{MEMBER}, prefix = '0 ' }}", "can be dialled", f"{MEMBER}, prefix = '*0#' }}"),
+    (f"{MEMBER}, prefix = ' 0' }}", "can be dialled", f"{MEMBER}, prefix = '' }}"),
     (f"{MEMBER}, contact_params = 'a' }}", "are no param", f"{MEMBER}, contact_params = ';a' }}"),
     (f'{MEMBER}, contact_params = ";a\\r\\nb: c" }}', "are no parameters", f"{MEMBER} }}"),
     (f"{MEMBER}, our_name = 'a b' }}", "no host name with a port", f"{MEMBER}, our_name = 'a' }}"),
