@@ -363,8 +363,8 @@ class Translator(Scope):
         marks, before, read = len(self.account.marks), self.path.copy(), self._read_so_far()
         code = self.test(test)
         asked = self.account.marks[marks:]
-        self.rc, failed_rc = self._results(test, code)
-        start = self.path
+        held_rc, failed_rc = self._results(test, code)
+        start, self.rc = self.path, held_rc
         self.path = self.assumed(start, test, True) if code != FALSE else Path({})
         self.unfound_if(test, True, before)
         assigned = self.function.assigned
@@ -382,8 +382,8 @@ class Translator(Scope):
         self.function.assigned = (its or set()) & (mine if mine is not None else its or set())
         self._join_results(after, results)
         acted = after.acted, self.path.acted
+        self.rc = _rc_behind(statement, (after, self.path), (held_rc, failed_rc))
         self.path = after.joined(self.path) if after or self.path else Path({})
-        self.rc = failed_rc
         self._never_taken(statement, code, then, other)
         doing = {line for line in lines_in([*then, *other]) if not is_log(line)}
         may_act = does_unknown(code.text) or any(ON_ITS_OWN in each.text for *_, each in asked)
@@ -805,6 +805,15 @@ def from_relay(nodes: Nodes) -> Nodes:
         if isinstance(node, Leave) or re.search(r"relay|gateways", flat([node])):
             return nodes[at:]
     return []
+
+
+def _rc_behind(
+    statement: If, ends: tuple[Path, Path], results: tuple[Code | None, Code | None]
+) -> Code | None:
+    """`$rc` behind an `if`: what its condition has left on all ways that go on; None: not known."""
+    ways = zip(ends, (statement.then, statement.other), results, strict=True)
+    left = {None if statements else result for end, statements, result in ways if end}
+    return left.pop() if len(left) == 1 else None
 
 
 def _always_anchors(nodes: Nodes) -> bool:
