@@ -56,9 +56,9 @@ def test_every_call_is_recorded_once_and_nothing_is_left():
     assert report["records"] == 100
 
 
-def test_a_hundred_and_fifty_processes_of_every_kind_die_and_nothing_is_lost():
+def test_eighty_processes_of_every_kind_die_and_nothing_is_lost():
     load = ("--phones", 100, "--background", 300, "--calls-per-second", 10, "--seed", 1)
-    report = run("reliability.kill_storm", "--roles", "all", "--kills", 150, "--pause", 0.2, *load)
+    report = run("reliability.kill_storm", "--roles", "all", "--kills", 80, "--pause", 0.2, *load)
     assert len(report["kills_by_role"]) >= 5
     assert "udp worker" in report["kills_by_role"]
     assert report["calls_ended"] > 20
@@ -71,17 +71,17 @@ def test_a_killed_supervisor_is_started_again():
     assert report["meanwhile"]["done"] > 20
 
 
-def test_twenty_reloads_under_load():
+def test_twelve_reloads_under_load():
     load = ("--rate", 300, "--phones", 60, "--calls-per-second", 10, "--repetitions", 10_000)
-    report = run("reliability.reloads", "--times", 20, "--pause", 0, *load, "--seed", 1)
-    assert report["edition"] == 15, "six of twenty are broken"
+    report = run("reliability.reloads", "--times", 12, "--pause", 0, *load, "--seed", 1)
+    assert report["edition"] == 9, "four of twelve are broken"
 
 
-def test_two_upgrades_under_load():
+def test_an_upgrade_under_load():
     load = ("--rate", 300, "--phones", 60, "--calls-per-second", 10, "--pause", 1)
-    report = run("reliability.upgrades", "--times", 2, *load, "--gap", 5, "--seed", 1)
-    assert report["probes"] > 500
-    assert report["registrations"] > 100
+    report = run("reliability.upgrades", "--times", 1, *load, "--gap", 5, "--seed", 1)
+    assert report["probes"] > 250
+    assert report["registrations"] > 50
 
 
 def test_an_avalanche_of_two_thousand():

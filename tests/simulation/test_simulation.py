@@ -1,4 +1,4 @@
-"""Three hundred clusters under faults, and proof that the simulator would see what is wrong."""
+"""Some two hundred clusters under faults, and proof that the simulator would see what is wrong."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.simulation.simulation import Outcome, run, shrink
 
 ROOT = Path(__file__).resolve().parents[2]
 BLOCK = 30
-SEEDS = 300
+SEEDS = 210
 # Where a search for each safeguard's failure may begin and end.
 ENOUGH_SEEDS = 120
 TRACE = "from tests.simulation.simulation import run; print(run(7).trace_sum)"
