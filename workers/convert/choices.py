@@ -25,6 +25,7 @@ from workers.convert.layout import (
     Fork,
     Line,
     Nodes,
+    always_says,
     asks_with_effect,
     ends,
     flat,
@@ -164,24 +165,9 @@ def remark_on_order(scope: Scope, choice: Choice, is_left: bool) -> None:
     )
     if done and not only_refuses:
         scope.account.mark(choice.row, choice.row, DECIDE, TOO_EARLY, CALLS)
-    elif not _always_relays(nodes, choice.none_free):
+    elif not always_says(nodes, "relay_to(", choice.none_free):
         cost = COMFORT if only_refuses else CALLS
         scope.account.mark(choice.row, choice.row, DECIDE, NOT_ASKED, cost)
-
-
-def _always_relays(nodes: Nodes, none_free: Nodes) -> bool:
-    """Whether each way comes to a relay to gateways, or ends as it would without one."""
-    if ends(none_free) and nodes[: len(none_free)] == none_free:
-        return True
-    for at, node in enumerate(nodes):
-        if isinstance(node, Line) and "relay_to(" in node.text:
-            return True
-        if isinstance(node, Fork) and (leaves([node]) or "relay_to(" in flat([node])):
-            ways = ([*way, *nodes[at + 1 :]] for way in (node.then, node.other))
-            return all(_always_relays(way, none_free) for way in ways)
-        if leaves([node]):
-            break
-    return False
 
 
 def _only_tells(line: str) -> bool:

@@ -398,6 +398,21 @@ def lines_in(nodes: Nodes) -> Iterator[str]:
             yield from lines_in(node.body)
 
 
+def always_says(nodes: Nodes, text: str, instead: Nodes | None = None) -> bool:
+    """Whether each way through a tree comes to a line with this text, or ends by `instead`."""
+    if instead and ends(instead) and nodes[: len(instead)] == instead:
+        return True
+    for at, node in enumerate(nodes):
+        if isinstance(node, Line) and text in node.text:
+            return True
+        if isinstance(node, Fork) and (leaves([node]) or text in flat([node])):
+            ways = ([*way, *nodes[at + 1 :]] for way in (node.then, node.other))
+            return all(always_says(way, text, instead) for way in ways)
+        if leaves([node]):
+            break
+    return False
+
+
 def is_log(line: str) -> bool:
     """Whether a line only writes to the log."""
     return line.startswith("request.log(")

@@ -68,6 +68,7 @@ from workers.convert.layout import (
     Line,
     Loop,
     Nodes,
+    always_says,
     asks_with_effect,
     closes,
     ends,
@@ -166,7 +167,7 @@ class Translator(Scope):
             self.number
             and not self.asked.get(key)
             and set(lines) <= {ANCHOR}
-            and (not lines or _always_anchors(nodes))
+            and (not lines or always_says(nodes, ANCHOR))
             and "exit" not in leaves(nodes)
             and self.returning == entered
             and not any(self.function.keeps.get(each, Kept()).kinds for each in DESTINATIONS)
@@ -388,7 +389,7 @@ class Translator(Scope):
         doing = {line for line in lines_in([*then, *other]) if not is_log(line)}
         may_act = does_unknown(code.text) or any(ON_ITS_OWN in each.text for *_, each in asked)
         acts = may_act or not is_quiet(Code(re.sub(r"missing\(", "(", code.text)))
-        is_anchored = doing == {ANCHOR} and _always_anchors(then) and _always_anchors(other)
+        is_anchored = doing == {ANCHOR} and all(always_says(way, ANCHOR) for way in (then, other))
         if is_anchored and not acts and goes_through([*then, *other]):
             then, other, code = [Line(ANCHOR)], [], TRUE  # with whatever flags
             self._forget(asked, read)
@@ -593,11 +594,8 @@ class Translator(Scope):
     def _for_gateway(self, statements: list[Statement]) -> Nodes:
         """The block for a free gateway; each relay in it keeps whether there was one."""
         function = self.function
-        outer, function.unplaced, function.follows = (
-            (function.unplaced, function.follows),
-            None,
-            True,
-        )
+        outer = function.unplaced, function.follows
+        function.unplaced, function.follows = None, True
         made = neat(self.block(statements))
         function.unplaced, function.follows = outer
         return made
@@ -814,18 +812,6 @@ def _rc_behind(
     ways = zip(ends, (statement.then, statement.other), results, strict=True)
     left = {None if statements else result for end, statements, result in ways if end}
     return left.pop() if len(left) == 1 else None
-
-
-def _always_anchors(nodes: Nodes) -> bool:
-    """Whether each new call that goes through these has its media anchored."""
-    for at, node in enumerate(nodes):
-        if isinstance(node, Line) and node.text == ANCHOR:
-            return True
-        if isinstance(node, Fork) and (leaves([node]) or ANCHOR in lines_in([node])):
-            return all(_always_anchors([*way, *nodes[at + 1 :]]) for way in (node.then, node.other))
-        if leaves([node]):
-            break
-    return False
 
 
 def _may_be_zero(value: Expression) -> bool:

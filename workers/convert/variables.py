@@ -608,13 +608,12 @@ def posix(pattern: str) -> str:
         "alnum": "A-Za-z0-9",
         "space": r"\s",
         "upper": "A-Z",
-    }
-    names |= {
         "lower": "a-z",
         "xdigit": "0-9A-Fa-f",
         "blank": r" \t",
         "print": " -~",
         "graph": "!-~",
+        "punct": r"!-/:-@\[-`{-~",
+        "cntrl": r"\x00-\x1f\x7f",
     }
-    names |= {"punct": r"!-/:-@\[-`{-~", "cntrl": r"\x00-\x1f\x7f"}
     return re.sub(r"\[:(\w+):\]", lambda found: names.get(found[1], found[1]), pattern)
