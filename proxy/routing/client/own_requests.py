@@ -24,7 +24,7 @@ from proxy.dialog.tracker import Tracker
 from proxy.dialog.within import HEADER_LINES, Content, Way, request_within, way_to
 from proxy.errors import BadMessage
 from proxy.limits.counters import DIALOG_BYES, DIALOG_PINGS
-from proxy.routing.client.client_request import UNREACHABLE, ClientRequest
+from proxy.routing.client.client_request import UNREACHABLE, ClientRequest, ignore
 from proxy.routing.hiding.between import as_meant, from_us, renumbered
 from proxy.routing.hiding.shown import rewritten
 from proxy.routing.logins import gateway_on, new_cnonce
@@ -192,7 +192,7 @@ class OwnRequests:
         # Of joined calls only those with sessions know what a side has heard since (`note_told`).
         if method == "INVITE" and (timer is not None or not record.joined):
             if record.joined and self.joints.is_being_moved(record.key):  # it would undo that
-                self._refreshed(record.key, ping.to_caller, lambda status: None, PENDING)
+                self._refreshed(record.key, ping.to_caller, ignore, PENDING)
                 return
             sdp = leg.sdp if ping.to_caller else record.caller.sdp
         if method == "INVITE" and not sdp:  # it would ask for an offer that nobody wants

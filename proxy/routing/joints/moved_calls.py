@@ -16,6 +16,7 @@ from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import Tracker
 from proxy.dialog.within import Content, request_within
 from proxy.errors import BadMessage
+from proxy.routing.client.client_request import ignore
 from proxy.routing.client.own_requests import OwnRequests, way_now
 from proxy.routing.hiding.between import from_us
 from proxy.routing.hiding.timers import note_told
@@ -134,7 +135,7 @@ class MovedCalls:
             return from_us(self.worker.signer, record, leg, to_caller, made)
 
         name = b"%b %b ACK %d" % (end.key, end.tag, number)
-        made = Acknowledgement(self.worker, "ACK", name, build, lambda status: None)
+        made = Acknowledgement(self.worker, "ACK", name, build, ignore)
         made.way = way
         return made
 
@@ -172,7 +173,7 @@ class MovedCalls:
             return True
 
         if dialog.change(close):
-            self.own.send(record, leg, False, "BYE", taken[0], lambda status: None, Content())
+            self.own.send(record, leg, False, "BYE", taken[0], ignore, Content())
         return ack
 
 

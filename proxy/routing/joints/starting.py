@@ -22,7 +22,7 @@ from proxy.routing.joints.consulting import on_hold
 from proxy.routing.joints.joints import Joints
 from proxy.routing.joints.messages import within
 from proxy.routing.joints.streams import seen_by_engine, with_values
-from proxy.routing.joints.transfer import Transfer
+from proxy.routing.joints.transfer import WATCH, Transfer
 from proxy.routing.policy.request import call_from
 from proxy.routing.worker_context import WorkerContext
 from proxy.sip.address import address_of
@@ -34,7 +34,7 @@ from proxy.sip.uri import parse_uri, unescape_user
 if TYPE_CHECKING:
     from proxy.routing.core import ProxyCore
 
-ALIVE: Final = 4  # a timer, beside those of a transfer
+ALIVE: Final = WATCH + 1  # a timer, beside those of a transfer
 ALIVE_S: Final = 1.0
 
 
