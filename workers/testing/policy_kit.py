@@ -302,6 +302,7 @@ class PolicyKit:
             settle(config, self.world, folder, self.web.answers)
         run_by_the_clock(self.world)
         self._serial = 0
+        self._callees: dict[tuple[bytes, int], list[tuple[bytes, bytes]]] = {}
         self._invites: list[tuple[bytes, str, int]] = []
 
     # -- before the test ------------------------------------------------------------------------
@@ -392,7 +393,7 @@ class PolicyKit:
         request = sent.message
         to = (request.header(TO) or b"").decode()
         if not request.to_tag and status > 100:
-            to += f";tag=callee-{sent.to.port}"
+            to += f";tag={self._tag_of(request, sent.to)}"
         lines = [f"SIP/2.0 {status} {reason or 'Answer'}"]
         lines += [f"Via: {value.decode()}" for value in request.values(VIA)]
         lines += [f"Record-Route: {value.decode()}" for value in request.headers(RECORD_ROUTE)]
@@ -446,6 +447,15 @@ class PolicyKit:
     def log(self) -> list[str]:
         """The events of the log: their phrases and fields."""
         return [f"{event} {fields}" for _, event, fields in self.world.log.events]
+
+    def _tag_of(self, request: Message, to: Address) -> str:
+        """Each callee of a call has its own (RFC 3261 §8.2.6.2), also behind one address."""
+        known = self._callees.setdefault((request.call_id, to.port), [])
+        callee = (to.host, request.request_uri)
+        if callee not in known:
+            known.append(callee)
+        place = known.index(callee)
+        return f"callee-{to.port}-{place + 1}" if place else f"callee-{to.port}"
 
     def _deliver(self, data: bytes, source: Address, listener: int) -> list[Sent]:
         if source.transport != UDP and not listener:

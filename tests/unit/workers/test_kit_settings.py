@@ -403,3 +403,15 @@ def test_a_table_goes_by_the_clock_of_the_test(kit):
 def test_a_message_as_text_has_the_line_ends_of_the_wire():
     for text in ("\n  A\n  B: 1\n\n  v=0\n", "A\r\nB: 1\r\n\r\nv=0\r\n"):
         assert as_datagram(text) == b"A\r\nB: 1\r\n\r\nv=0\r\n"
+
+
+def test_each_callee_of_a_call_has_a_tag_of_its_own(kit):
+    office = kit()
+    edge = "<sip:192.0.2.60;lr>"
+    for host, path in ((2, ""), (3, edge), (4, edge)):
+        office.register("sip:bob@office.example", f"sip:bob@192.0.2.{host}", path=path)
+    for turn in (1, -1):
+        invites = office.request("INVITE", "sip:bob@office.example")[1:][::turn]
+        for status in (180, 183):
+            tags = [office.answer(each, status)[0].message.to_tag for each in invites]
+            assert tags == [b"callee-5060", b"callee-5060-2", b"callee-5060-3"]
