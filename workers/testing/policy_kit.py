@@ -24,12 +24,13 @@ import tempfile
 import textwrap
 import weakref
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from proxy.constants import SIP_PORT, TRANSPORTS, UDP
-from proxy.errors import SipherdError
+from proxy.errors import BadMessage, SipherdError
 from proxy.limits.bounds import SQL_ROWS
 from proxy.routing.auth.answer_cache import AnswerCache
 from proxy.routing.auth.authentication import Authentication
@@ -303,7 +304,7 @@ class PolicyKit:
         run_by_the_clock(self.world)
         self._serial = 0
         self._callees: dict[tuple[bytes, int], list[tuple[bytes, bytes]]] = {}
-        self._invites: list[tuple[bytes, str, int]] = []
+        self._invites: list[tuple[Message, Address, int]] = []
 
     # -- before the test ------------------------------------------------------------------------
 
@@ -357,7 +358,8 @@ class PolicyKit:
         """A message as it stands in a trace; line ends and the last blank line are seen to."""
         data = text if isinstance(text, bytes) else as_datagram(text)
         if data.startswith(b"INVITE "):
-            self._invites.append((data, source, listener))
+            with suppress(BadMessage):  # nobody cancels that, or acknowledges its refusal
+                self._invites.append((parse(data), address(source), listener))
         return self._deliver(data, address(source), listener)
 
     def request(
@@ -408,8 +410,8 @@ class PolicyKit:
 
     def hang_up(self) -> list[Sent]:
         """The caller of the last INVITE sends CANCEL."""
-        data, source, listener = self._invites[-1]
-        return self._deliver(cancel_for(parse(data)), address(source), listener)
+        invite, source, listener = self._invites[-1]
+        return self._deliver(cancel_for(invite), source, listener)
 
     def follow_up(self, answer: Sent, method: str, *, listener: int = 0) -> list[Sent]:
         """Whoever got the 2xx `answer` sends a request inside the dialog, such as ACK or BYE."""
@@ -465,13 +467,15 @@ class PolicyKit:
     def _acknowledged(self, sent: list[Sent]) -> list[Sent]:
         """Callers acknowledge failures, as any does."""
         for one in sent:
-            message = one.message
+            try:
+                message = one.message
+            except BadMessage:  # a 400 repeats what was wrong
+                continue
             if message.is_request or message.status < 300 or message.cseq_method != "INVITE":
                 continue
-            for data, source, listener in self._invites:
-                invite = parse(data)
+            for invite, source, listener in self._invites:
                 if invite.branch == message.branch:
-                    self.world.deliver(ack_for(invite, message), address(source), listener)
+                    self.world.deliver(ack_for(invite, message), source, listener)
         return sent
 
     def _text(

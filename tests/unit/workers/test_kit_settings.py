@@ -415,3 +415,13 @@ def test_each_callee_of_a_call_has_a_tag_of_its_own(kit):
         for status in (180, 183):
             tags = [office.answer(each, status)[0].message.to_tag for each in invites]
             assert tags == [b"callee-5060", b"callee-5060-2", b"callee-5060-3"]
+
+
+@pytest.mark.parametrize("broken", ["INVITE garbage", CALL.replace("CSeq: 1", "CSeq: x")])
+def test_a_broken_invite_spoils_no_other_call(kit, broken):
+    office = kit()
+    office.register("sip:bob@office.example", "sip:bob@192.0.2.2")
+    office.request("INVITE", "sip:bob@office.example")
+    assert all(each.data.startswith(b"SIP/2.0 400 ") for each in office.receive(broken))
+    assert office.hang_up()[0].line.startswith("200")
+    assert office.request("INVITE", "sip:nobody@office.example")[-1].message.status >= 400
