@@ -357,10 +357,7 @@ class PolicyKit:
     def receive(self, text: str | bytes, *, source: str = CALLER, listener: int = 0) -> list[Sent]:
         """A message as it stands in a trace; line ends and the last blank line are seen to."""
         data = text if isinstance(text, bytes) else as_datagram(text)
-        if data.startswith(b"INVITE "):
-            with suppress(BadMessage):  # nobody cancels that, or acknowledges its refusal
-                self._invites.append((parse(data), address(source), listener))
-        return self._deliver(data, address(source), listener)
+        return self._send(data, address(source), listener)
 
     def request(
         self,
@@ -432,7 +429,7 @@ class PolicyKit:
             "Content-Length: 0",
         ]
         text = "\r\n".join([*lines, "", ""])
-        return self._deliver(text.encode(), answer.to, listener)
+        return self._send(text.encode(), answer.to, listener)
 
     def advance(self, seconds: float) -> list[Sent]:
         """Let time pass; every timer fires at its moment."""
@@ -458,6 +455,13 @@ class PolicyKit:
             known.append(callee)
         place = known.index(callee)
         return f"callee-{to.port}-{place + 1}" if place else f"callee-{to.port}"
+
+    def _send(self, data: bytes, source: Address, listener: int) -> list[Sent]:
+        """Whoever sends an INVITE remembers it."""
+        if data.startswith(b"INVITE "):
+            with suppress(BadMessage):  # nobody cancels that, or acknowledges its refusal
+                self._invites.append((parse(data), source, listener))
+        return self._deliver(data, source, listener)
 
     def _deliver(self, data: bytes, source: Address, listener: int) -> list[Sent]:
         if source.transport != UDP and not listener:

@@ -312,6 +312,8 @@ def test_the_kit_plays_both_sides_of_a_call_by_the_book(kit):
     (refused,) = office.answer(sent[-1], 481)
     assert (refused.listener, refused.header("To")) == (1, ok.header("To"))
     assert refused.header("Contact") is None
+    office.answer(office.follow_up(ok, "INVITE", listener=1)[-1], 488)
+    assert not [each for each in office.advance(2) if each.line.startswith("488")], "acknowledged"
 
 
 def test_callers_acknowledge_every_failure_and_hang_up_where_they_called(kit):
