@@ -126,7 +126,7 @@ def _field(variable: str) -> str:
     if name in _TOLD:
         return ""
     name = _NAMES.get(name, re.sub(r"^(?:var|avp|hdr|xavp|dlg_var)_(?:s_)?", "", name).lower())
-    if name in ("event", "level", "call_id", "method") or keyword.iskeyword(name):
+    if name in ("self", "event", "level", "call_id", "method") or keyword.iskeyword(name):
         return f"{name}_"
     return f"value_{name}" if name[:1].isdigit() else name
 

@@ -42,15 +42,16 @@ def query(scope: Scope, call: Call) -> Code:
         return scope.missing(text_of(call), hole, SAFETY)
     given = "".join(f", {name}={value}" for name, value in values.items())
     asked = f"await request.{'sql_query' if reads else 'sql_execute'}({quoted(made)}{given})"
-    results = first(scope, call, at + 1)
+    results, columns = first(scope, call, at + 1), _columns(made) or []
+    if len(set(columns)) < len(columns):  # a row has its values by these names
+        return scope.missing(text_of(call), "two columns have one name: say another with AS", CALLS)
     if results and not results.startswith(("$", "(")):  # a result by name, as in Kamailio
         scope.line(f"answer = {asked}")
         scope.write(answer_name(results), Code("answer", ANY))
-        key, names = f"columns of {results}", " ".join(_columns(made) or [])
+        key, names = f"columns of {results}", " ".join(columns)
         scope.constants[key] = names if scope.constants.get(key, names) == names else ""
         return Code("answer.ok", BOOL)
     scope.line(f"answer = {asked}")
-    columns = _columns(made) or []
     cells = {}
     for number, target in enumerate(re.findall(r"\$\w+(?:\([^)]*\))?", results)):
         text = f"cell_of(answer, 0, {number})"
@@ -98,11 +99,11 @@ def _with_values(scope: Scope, statement: str, values: dict[str, str]) -> str | 
         value = found[1].replace("''", "'") if found[1] is not None else found[2]
         value = re.sub(r"\{(?:s\.escape\.common|sql\.val(?:\.str)?)\}", "", value)
         code = text_with_variables(scope, value)
-        name = re.sub(r"\W+", "_", value or "text").strip("_").lower() or "text"
+        name = re.sub(r"\W+", "_", value, flags=re.ASCII).strip("_").lower() or "text"
         name = re.sub(r"^(?:avp|var)_", "", name)
         name = _NAMES.get(name, name if not name[0].isdigit() else f"value_{name}")[:30]
-        if (
-            name in ("timeout", "statement")
+        while (
+            name in ("self", "timeout", "statement")
             or iskeyword(name)
             or (name in values and values[name] != code.text)
         ):
@@ -123,6 +124,10 @@ _NAMES: Final = {
 }
 
 
+# Databases do not agree on what they call a sum, nor on what becomes of capitals.
+_COLUMN: Final = re.compile(r"(?:.*\s(?i:as)\s+|[\w.`\"]*\.)?[`\"]?([a-z_][a-z0-9_]*)[`\"]?")
+
+
 def _columns(statement: str) -> list[str] | None:
     """The names of the columns that a SELECT gives; None if they cannot be told."""
     found = re.match(r"select\s+(?:distinct\s+)?(.*?)\s+from\b", statement, re.I)
@@ -130,7 +135,7 @@ def _columns(statement: str) -> list[str] | None:
         return None
     names = []
     for part in re.split(r",(?![^(]*\))", found[1]):
-        name = re.search(r"(?:\bas\s+|^|\.|\s)[`\"]?(\w+)[`\"]?\s*$", part.strip(), re.I)
+        name = _COLUMN.fullmatch(part.strip())
         if not name:
             return None
         names.append(name[1])
