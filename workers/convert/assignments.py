@@ -27,6 +27,7 @@ from workers.convert.code import (
     in_bytes,
     literal,
     quoted,
+    split,
 )
 from workers.convert.grammar import Assign, Binary, Call, Variable, has_call, text_of
 from workers.convert.layout import Fork, Line, Node, Nodes
@@ -207,12 +208,14 @@ def change_uri(scope: Scope, given: dict[str, str], more: str = "") -> None:
     found = re.fullmatch(r"request\.change_uri\((.*)\)", getattr(last(scope), "text", ""))
     if found and "request.uri" not in "".join(given.values()):
         old = found[1].removesuffix(", port=request.uri.port")
-        if not any(f"{name}=" in old for name in given):
+        changed = {each.removeprefix(", ").partition("=")[0] for each in split(old, (", ",))}
+        takes_port = {"port"} if "host" in given and not more else set()
+        if changed.isdisjoint({*given, *takes_port}):
             scope.nodes.pop()
             keeps_port = old != found[1] and "port" not in given
             more = more or (", port=request.uri.port" if keeps_port else "")
             given = {"": old, **given}
-            more = "" if "port=" in old else more
+            more = "" if "port" in changed else more
     said = ", ".join(f"{name}={value}" if name else value for name, value in given.items())
     scope.line(f"request.change_uri({said}{more})")
 

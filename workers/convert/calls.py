@@ -397,8 +397,10 @@ def json_field(scope: Scope, call: Call) -> Code:
     at = 0 if call.name == "jansson_get" else 1
     text = as_bytes(argument(scope, call.arguments[1 - at])).text
     name = as_text_argument(as_bytes(argument(scope, call.arguments[at])))
-    give(scope, first(scope, call, 2), Code(f"field_of({text}, {name})", BYTES))
-    return Code(f"field_of({text}, {name})", BYTES)
+    target, field = first(scope, call, 2), Code(f"field_of({text}, {name})", BYTES)
+    give(scope, target, field)
+    has_replaced_text = parts(target)[:2] == parts(first(scope, call, 1 - at))[:2]
+    return read(scope, target) if has_replaced_text else field
 
 
 def has_header(scope: Scope, call: Call) -> Code:
@@ -596,10 +598,10 @@ def edit_number(scope: Scope, call: Call) -> Code:
 
 def _stripped(scope: Scope, call: Call) -> str:
     """What `strip(2)` or `strip_tail(2)` leaves of a number."""
-    size = as_int(argument(scope, call.arguments[0])).text
-    if call.name == "strip" or size == "0":
-        return f"{size}:"
-    return f":-{size}" if size.isdigit() else f":-{size} or None"
+    size = as_int(argument(scope, call.arguments[0]))
+    if call.name == "strip" or size.text == "0":
+        return f"{size.text}:"
+    return f":-{size.text}" if size.text.isdigit() else f":-{size.within(ATOM)} or None"
 
 
 def rewrite(scope: Scope, call: Call) -> Code:
@@ -861,7 +863,7 @@ def send_request(scope: Scope, call: Call) -> Code:
     said = {name: scope.read(name).text for name in names if scope.is_kept(name)}
     while is_alone and scope.nodes and isinstance(last_line := scope.nodes[-1], Line):
         found = re.fullmatch(r"(uac_\w+) = (.*)", last_line.text)
-        if not found or said.get(found[1]) != found[1]:
+        if not found or said.get(found[1]) != found[1] or scope.is_kept(f"asked {found[1]}"):
             break
         said[found[1]] = found[2]
         scope.nodes.pop()

@@ -366,7 +366,8 @@ def value_of(scope: Scope, value: Expression) -> Code:
             return as_bool(condition(scope, value))
         number = as_int(scope.value(value.value))
         sign = {"-": "-", "~": "~"}.get(value.sign, "")
-        return Code(f"{sign}{number.within(ATOM)}", INT) if sign else number
+        text = f"({number.text})" if number.text.startswith("-") else number.within(ATOM)
+        return Code(f"{sign}{text}", INT) if sign else number
     if value.sign in ("&&", "||") or value.sign in _COMPARES:
         return as_bool(condition(scope, value))
     if value.sign == "+":

@@ -166,6 +166,8 @@ def _read(scope: Scope, text: str, named: Named) -> Code:
         if named.place and not named.place.startswith("=>") and named.place not in ("0", "*"):
             return scope.missing(text, "values that lie one above another")
         name = name_in(scope, named)
+        if base == "uac_req":  # then its line cannot go into that of send_request()
+            scope.keep(f"asked {name}").kinds.add(base)
         row = re.fullmatch(r"(\w+)(?:\[0\])?=>(\w+)", named.argument)
         if row and scope.is_kept(answer_name(row[1])):
             found = scope.read(answer_name(row[1])).text
@@ -526,7 +528,7 @@ def transformed(code: Code, change: str) -> Code | None:
         return Code(form.format(value.text if "({})" in form else text), kind)
     if name == "re.subst" and given:
         return _substituted(value, ",".join(given))
-    if name in ("s.before", "s.after") and given:
+    if name in ("s.before", "s.after") and given and given[0]:
         part = f"partition({quoted(given[0].encode())})[{0 if name == 's.before' else 2}]"
         return Code(f"{text}.{part}", BYTES)
     if name in ("s.replace", "s.rm") and given:
