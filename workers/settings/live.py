@@ -54,6 +54,8 @@ def _differ(old: Any, new: Any, typed: Any) -> bool:
 
     That only one version knows a field of it makes no difference, but one more key of a table does.
     """
+    if old is None:
+        return new is not None
     if isinstance(new, dict) and not isinstance(typed, dict):
         known = old.keys() & new.keys()
         return any(_differ(old[name], new[name], getattr(typed, name)) for name in known)

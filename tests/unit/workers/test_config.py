@@ -472,6 +472,22 @@ def test_a_tag_cannot_get_another_address_while_the_server_runs():
     assert moved(written, old) == []
 
 
+@pytest.mark.parametrize(
+    ("section", "name", "values"),
+    [
+        ("metrics", "listen", (None, "127.0.0.1")),
+        ("control", "http", (None, "127.0.0.1")),
+        ("cluster", "bind", (None, "tcp://127.0.0.1")),
+        ("listen", "tcp", (["10.0.0.5"], ["10.0.0.5=203.0.113.5"])),
+    ],
+)
+def test_an_address_that_comes_or_goes_takes_a_restart(section, name, values):
+    both = [Config.model_validate({section: {name: each} if each else {}}) for each in values]
+    for old, new in (both, both[::-1]):
+        (said,) = moved(fixed(old), new)
+        assert said.startswith(f"[{section}] {name} cannot change while the server runs")
+
+
 def test_names_are_kept_in_lower_case_and_secrets_found_beside_the_file(tmp_path):
     (tmp_path / "word").write_text("hunter2\n")
     text = "[routing]\nemergency = ['URN:Service:SOS']\n[control]\npassword = 'file:word'"
