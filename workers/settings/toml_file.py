@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import tomllib
 import unicodedata
@@ -55,7 +56,7 @@ def runtime_dir(path: Path) -> Path:
     if not isinstance(value, str):
         line = line_of(find_lines(text), ("node", "runtime_dir"))
         raise ConfigError([f"{path}:{line}: [node] runtime_dir must be the name of a folder."])
-    return path.parent / value
+    return Path(os.path.normpath(path.parent / value))  # as the server does: .. follows no link
 
 
 def _node_alone(text: str) -> object:

@@ -60,6 +60,14 @@ def test_an_empty_file_is_a_configuration(tmp_path, monkeypatch):
     assert runtime_dir(Path("s.toml")) == tmp_path / "var"
 
 
+def test_commands_look_where_the_server_runs_also_above_a_linked_folder(tmp_path):
+    (release := tmp_path / "releases" / "5").mkdir(parents=True)
+    (release / "s.toml").write_text('[node]\nruntime_dir = "../var"')
+    (tmp_path / "current").symlink_to(release)
+    file = tmp_path / "current" / "s.toml"
+    assert runtime_dir(file) == load(file).node.runtime_dir == tmp_path / "var"
+
+
 def test_usual_ports_may_be_left_out(tmp_path):
     config = loaded(
         tmp_path,
