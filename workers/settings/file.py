@@ -71,7 +71,7 @@ def _line(
     return line
 
 
-_INTERNAL = ("function", "[key]")  # pydantic's own steps on the way to a value
+_KEY = "[key]"  # pydantic's mark for a mistake in a name, not in its value
 _WORDS = {
     "int_type": "must be a whole number",
     "float_type": "must be a number",
@@ -155,7 +155,7 @@ def _means_a_value(found: object) -> bool:
 
 
 def _parts(loc: tuple[int | str, ...]) -> list[str]:
-    return [part for part in loc if isinstance(part, str) and not part.startswith(_INTERNAL)]
+    return [part for part in loc if isinstance(part, str) and part != _KEY]
 
 
 def _name(loc: tuple[int | str, ...]) -> str:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 
 _TABLE = re.compile(r"\s*\[\[?\s*([^\[\]]+?)\s*\]\]?\s*(?:#.*)?$")
-_KEY = re.compile(r"""\s*((?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*')(?:\s*\.\s*[A-Za-z0-9_"'-]+)*)\s*=""")
+_PART = r"""(?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*')"""
+_KEY = re.compile(rf"\s*({_PART}(?:\s*\.\s*{_PART})*)\s*=")
 _QUOTED = re.compile(r'"(?:\\.|[^"\\])*"|\'[^\']*\'')
 _LONG_QUOTES = ('"""', "'''")
 
@@ -56,7 +57,8 @@ def line_of(found: Lines, path: tuple[str, ...]) -> int | None:
 
 
 def _parts(name: str) -> tuple[str, ...]:
-    return tuple(part.strip().strip("\"'") for part in name.split("."))
+    """What dots divide, but not those in quotes."""
+    return tuple(part.strip("\"'") for part in re.findall(_PART, name)) or (name,)
 
 
 def _brackets(line: str) -> int:

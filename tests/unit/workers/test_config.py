@@ -249,6 +249,15 @@ def test_packages_that_are_missing_are_all_named():
             "3: unknown setting [gateways] c.members.north.wait: perhaps weight",
         ),
         ("[gateways.c.members.north]\ncalls = 3", "1: [gateways] c.members.north.uri is missing"),
+        (
+            '[gateways."a.b".members]\n"gw.example.com".uri = "192.0.2.1"\n'
+            "'gw.example.com'.weight = -1",
+            "3: [gateways] a.b.members.gw.example.com.weight must be at least 0, not -1",
+        ),
+        (
+            "[tables.functions]\nseconds = -1",
+            "2: [tables] functions.seconds must be at least 0, not -1",
+        ),
         ("[listen]\nudp = []", "2: [listen] udp must have at least 1 entry, not []"),
         (
             '[resolver]\nnameservers = ["192.0.2.1", "dns.example"]',
