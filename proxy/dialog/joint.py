@@ -143,6 +143,10 @@ class Plan(Kept):
         """Whether both who have talked until now are still there."""
         return not self.left and not self.hung_up
 
+    def has_new_caller(self, key: bytes) -> bool:
+        """Whether the caller of a consultation `key` has been replaced, and only has to leave."""
+        return self.step == JOINED and self.new == key and bool(self.is_caller)
+
     def leaver(self, key: bytes) -> End:
         """Who has asked for it, in the call `key` which has the plan."""
         return End(key, b"", self.tag, bool(self.is_caller))

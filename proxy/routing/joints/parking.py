@@ -17,7 +17,17 @@ from proxy.constants import BRANCH_COOKIE
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.due import presume_ack
-from proxy.dialog.joint import ASKING, End, Parked, Plan, is_there, keep_plan, parked_in, plan_in
+from proxy.dialog.joint import (
+    ASKING,
+    End,
+    Parked,
+    Plan,
+    is_there,
+    joint_in,
+    keep_plan,
+    parked_in,
+    plan_in,
+)
 from proxy.dialog.profiles import PARKED
 from proxy.dialog.record import key_of
 from proxy.dialog.refusers import LIMIT
@@ -132,11 +142,24 @@ def waiting_at(joints: Joints, place: bytes) -> Dialog | None:
             if found is None or not found.is_live or not store.acts(found.payload):
                 continue
             parked = parked_in(found.payload)
-            if parked is None or parked.place != place or plan_in(found.payload) is not None:
+            if parked is None or parked.place != place:
+                continue
+            plan = plan_in(found.payload)
+            if plan is not None and not plan.has_new_caller(name):
                 continue
             if callee_of(found.record(), parked):  # else it still rings at who is to play
                 return found
     return None
+
+
+def is_arriving(joints: Joints, dialog: Dialog) -> bool:
+    """Whether the transfer that brings a caller to a place is not over: the next has to wait."""
+    plan, joint = plan_in(dialog.payload), joint_in(dialog.payload)
+    if plan is not None:
+        return plan.has_new_caller(dialog.key)
+    if joint is None:
+        return False
+    return joints.is_wanted(dialog.key, joint.asked_in) or joints.is_being_moved(dialog.key)
 
 
 def last_said(waiting: Dialog) -> bytes:
@@ -154,7 +177,9 @@ def look_after(joints: Joints, dialog: Dialog, parked: Parked) -> None:
     elif parked.wanted:
         if dialog.state == DialogState.CONFIRMED:
             connect(joints, dialog, parked)
-    elif parked.until <= joints.worker.wall and not call_for(joints, dialog, parked):
+    elif parked.until > joints.worker.wall or is_arriving(joints, dialog):
+        return
+    elif not call_for(joints, dialog, parked):
         joints.own.end(dialog, EndReason.LIFETIME_TIMEOUT)
 
 
@@ -204,6 +229,8 @@ def connect(joints: Joints, dialog: Dialog, parked: Parked) -> None:
     waiting = joints.open(parked.wanted)
     there = None if waiting is None else parked_in(waiting.payload)
     if waiting is not None and waiting.is_live and there is not None:
+        if is_arriving(joints, waiting):
+            return  # the call of who has come stays due
         tag = callee_of(waiting.record(), there)
         plan = Plan(ASKING, tag=tag, silent=1, is_known=1, new=dialog.key)
         plan.callee, plan.open_callee = parked.tag, 1

@@ -72,7 +72,7 @@ if TYPE_CHECKING:
 
 LIMIT, AGAIN, FORGET, WATCH = range(4)  # timers
 LIMIT_S: Final = 5.0  # for an answer to an offer; telephones hang up after 32 s (§13.3.1.4)
-PATIENCE_S: Final = 2.0  # for the answer to the last NOTIFY, before the BYE
+PATIENCE_S: Final = 2.0  # for the answer to the last NOTIFY, or to a BYE at a parking place
 SUCCESS: Final = b"200 OK"
 SIPFRAG: Final = b"message/sipfrag;version=2.0"
 
@@ -406,14 +406,13 @@ class Transfer(Timed):
             self.own.end(dialog, hung_up_by(bool(plan.is_caller)))
             return
         parked = parked_in(dialog.payload)
-        if parked is not None and not parked.tag:  # he has waited with somebody who plays
+        parted = Once(self.close)
+        if parked is not None and plan.has_new_caller(self.key):  # who waits now is to be fetched
+            self.worker.layer.timers.start(self.worker.now, PATIENCE_S, parted, 0)
+        elif parked is not None and not parked.tag:  # he has waited with somebody who plays
             vacate(dialog)
-        if plan.left or not self.hang_up(self.parted):
-            self.close()
-
-    def parted(self, status: int) -> None:
-        """The BYE is over."""
-        self.close()
+        if plan.left or not self.hang_up(parted.report):
+            parted.report(0)
 
     def dismiss(self) -> None:
         """Hang up on who has asked for it before it is known how it goes."""

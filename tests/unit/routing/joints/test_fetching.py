@@ -8,12 +8,13 @@ from proxy.dialog.profiles import GATEWAY
 from proxy.routing.joints.offering import is_answer
 from proxy.routing.joints.parking import who_parked
 from proxy.sip.description import parse_description
+from proxy.sip.message import Message
 from tests.scenarios.flow import Flow
 from tests.scenarios.policies import parks, parks_with_music, with_registrar
 from tests.scenarios.world import World
 from tests.unit.routing.joints.test_crossing import Consulted
 from tests.unit.routing.joints.test_lamps import SDP, Phone
-from tests.unit.routing.joints.test_offering import CARRIER, described
+from tests.unit.routing.joints.test_offering import CARRIER, Moving, described
 from tests.unit.routing.joints.test_resuming import Telling
 from tests.unit.subscriptions.office import DeskPhone, Office
 from workers.settings.storage import DialogSettings
@@ -230,6 +231,98 @@ def test_whoever_has_called_the_place_leaves_or_waits_on(tmp_path, status):
     phone = office.carrier if status == 200 else office.line
     office.send(phone, phone.in_dialog("INFO"))
     assert phone.received[-1].status == 200
+
+
+def come_for_him(office: Office) -> DeskPhone:
+    """101 calls the place, and is answered."""
+    Office.last, desk = None, office.phones["101"]
+    office.send(desk, desk.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
+    assert desk.final_response().status == 200
+    office.send(desk, desk.ack(desk.final_response()))
+    return desk
+
+
+def assert_fetched(office: Moving, desk: DeskPhone) -> None:
+    """Within some seconds he talks to who has come for him."""
+    said = {desk: OWN, office.carrier: CARRIER}
+    done = {each.branch for each in office.carrier.received}
+    for _ in range(5):
+        Telling(office.world.joints).sweep()
+        office.turn(1)
+        for phone, text in said.items():
+            asked = [each for each in phone.received if each.is_request and each.method == "INVITE"]
+            if asked and asked[-1].branch not in done:
+                done.add(asked[-1].branch)
+                office.answer(phone, text)
+    office.send(office.carrier, office.carrier.in_dialog("INFO"))
+    assert desk.received[-1].method == "INFO"
+
+
+@pytest.mark.parametrize("then", ["answers", "is silent", "a worker dies"])
+def test_he_is_fetched_before_who_has_left_him_there_has_answered_his_bye(tmp_path, then):
+    office = Leaving(tmp_path, policy=POLICY)
+    office.answer(office.carrier, CARRIER)
+    assert office.second.last("BYE")
+    desk = come_for_him(office)
+    if then == "answers":
+        office.send(office.second, office.second.reply(200, "BYE"))
+    elif then == "a worker dies":
+        office.world.start_worker()
+    assert_fetched(office, desk)
+
+
+class Arriving(Moving):
+    """102 transfers him to a place, and he has yet to answer the re-INVITE."""
+
+    def refer(self) -> None:
+        refer = self.second.in_dialog("REFER", headers="Refer-To: <sip:701@example.com>")
+        self.send(self.second, refer)
+
+
+def test_he_is_fetched_while_he_is_on_his_way_to_the_place(tmp_path):
+    office = Arriving(tmp_path, policy=POLICY)
+    moving = office.carrier.last("INVITE")
+    desk = come_for_him(office)
+    office.turn(1)
+    assert office.carrier.last("INVITE").data == moving.data
+    office.answer(office.carrier, CARRIER)
+    assert_fetched(office, desk)
+
+
+def test_nobody_is_called_back_for_who_is_still_on_his_way(tmp_path):
+    async def policy(request) -> None:
+        if request.method == "REFER":
+            (await request.transfer()).park(b"701", seconds=1, back_to="sip:103@example.com")
+        else:
+            await parks(request)
+
+    office, Office.last = Arriving(tmp_path, policy=with_registrar(policy)), None
+    for called in ([], ["INVITE"]):
+        Telling(office.world.joints).sweep()
+        office.turn(1)
+        assert office.news(office.third) == called
+        office.answer(office.carrier, CARRIER)
+
+
+class Played(Consulted):
+    """102 has called a place where a media server plays, and leaves who talks to him there."""
+
+    def consult(self, **options: str) -> Message:
+        line = self.line
+        media = self.phones["moh"] = DeskPhone("moh", "192.0.2.9:5060")
+        place = line.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN, **options)
+        self.send(line, place)
+        self.send(media, media.reply(200, "INVITE", headers=SDP, body=described(7000)))
+        self.send(line, line.ack(line.final_response()))
+        return line.final_response()
+
+
+def test_who_is_left_with_a_media_server_after_a_consultation_has_the_place(tmp_path):
+    office = Played(tmp_path, policy=with_registrar(parks_with_music))
+    office.answer(office.phones["moh"], described(7000))
+    office.answer(office.carrier, CARRIER)
+    office.send(office.second, office.second.reply(200, "BYE"))
+    assert_fetched(office, come_for_him(office))
 
 
 BOB = b"sip:bob@example.com"
