@@ -273,7 +273,7 @@ def make_call(joints: Joints, dialog: Dialog, plan: Plan, user: User | None) -> 
         joints.acknowledge(moved, plan.held_as, plan.held)
     transfer = Transfer(joints, dialog.key)
     transfer.take_up()
-    if not plan.tries:  # else the INVITE may be on its way as it was
+    if not plan.offered and joints.open(plan.new) is None:  # else the INVITE may be on its way
         plan.offered = offer_of(other, moved)
         transfer.note(offered=plan.offered)
     wish = Wish(plan.target, plan.replaces)

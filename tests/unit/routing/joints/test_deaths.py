@@ -1,5 +1,7 @@
 """A worker that dies while it joins two calls: no event from outside marks that moment."""
 
+from contextlib import suppress
+
 import pytest
 
 from proxy.dialog.joint import JOINING, plan_in
@@ -7,6 +9,9 @@ from proxy.routing.joints.transfer import Transfer
 from tests.unit.routing.joints.test_lamps import SDP, Phone
 from tests.unit.subscriptions.office import DeskPhone, Office
 from tests.unit.subscriptions.test_lamps import answer, ring
+from workers.control.commands.b2b import Party, begin_call
+
+SAID = "v=0\r\nc=IN IP4 192.0.2.1\r\nm=audio 4000 RTP/AVP 0\r\n"
 
 
 class Killed(Exception):
@@ -44,6 +49,38 @@ def test_calls_that_are_half_joined_are_joined_by_the_next_worker(tmp_path, monk
     assert list(heard.values()) == ["INVITE", "ACK"]
     assert third.received[-1].body == b"answer"
     assert [message.method for message in second.received if message.is_request][-1] == "BYE"
+
+
+@pytest.mark.parametrize("is_command", [False, True])
+def test_the_new_party_has_an_offer_though_a_worker_dies_as_it_makes_that(
+    tmp_path, monkeypatch, is_command
+):
+    office, Office.last = Office(tmp_path, "101", "102", "103"), None
+    third = office.phones["103"]
+    first = office.phones["carrier"] = DeskPhone("49301234567", "198.51.100.7:5060")
+    second = office.phones["102"] = Phone("102", "192.0.2.2:5060")
+
+    def die(*_) -> bytes:
+        raise Killed
+
+    with monkeypatch.context() as patch, suppress(Killed):
+        patch.setattr("proxy.routing.joints.accepting.offer_of", die)
+        if is_command:
+            both = [Party(uri.encode(), b"") for uri in (first.contact, third.aor)]
+            begin_call(office.world.joints.tracker, *both, {}, (b"one", b"two"))
+            office.world.joints.own.look(carried(office))
+            office.turn()
+            office.send(first, first.reply(200, "INVITE", headers=SDP, body=SAID))
+        else:
+            office.send(first, first.request("INVITE", second.aor, headers=SDP, body=SAID))
+            office.send(second, second.reply(200, "INVITE", headers=SDP, body="answer"))
+            office.send(first, first.ack(first.final_response()))
+            office.send(second, second.in_dialog("REFER", headers=f"Refer-To: <{third.aor}>"))
+        office.turn()
+    office.world.start_worker()
+    office.world.joints.own.look(carried(office))
+    office.turn(1)
+    assert third.last("INVITE").body.decode() == SAID
 
 
 def carried(office: Office) -> bytes:
