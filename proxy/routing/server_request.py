@@ -275,8 +275,14 @@ class ServerRequest(Server):
         if found is None:
             return False
         self.message, hidden = found
-        self.relaying.begin(self.worker, self.message, self.source, self.listener)
-        self.relaying.hiding = hidden
+        relay = self.relaying
+        # An INVITE of our own has its Via and its record by now (joints/accepting.py).
+        kept = relay.top_via, relay.origin, relay.record_route, relay.did, relay.dialog
+        if hidden is None:
+            hidden = relay.hiding
+        relay.begin(self.worker, self.message, self.source, self.listener)
+        relay.top_via, relay.origin, relay.record_route, relay.did, relay.dialog = kept
+        relay.hiding = hidden
         return True
 
     def passes(self) -> bool:

@@ -296,3 +296,21 @@ def test_another_phone_than_who_transfers_has_consulted(tmp_path: Path, policy: 
     expect(flow, (f'dialog bob REFER headers="Refer-To: {refer_to}"', "carol <- INVITE"))
     assert carol.last("INVITE").named(b"Replaces") == [there.encode()]
     expect(flow, *MOVED, ("reply bob 200 NOTIFY", "bob <- BYE"), *JOINED)
+
+
+@pytest.mark.parametrize("times", [1, 2])
+def test_to_a_contact_that_is_hidden_in_itself(tmp_path: Path, times: int) -> None:
+    """As calls without a record show it. Hidden twice it leads here again, as for any request."""
+    (tmp_path / "before").mkdir()
+    before, contact = Flow(tmp_path / "before"), "sip:carol@192.0.2.3:5060"
+    before.run(["world policy=hides", *SET_UP[:3]])
+    for _ in range(times):
+        before.run(["invite bob carol", f"reply carol 200 contact={contact}", "ack bob"])
+        contact, behind = before.phones["bob"].peer, contact
+    flow = Flow(tmp_path)
+    flow.run(["world policy=hides_and_transfers dialogs=100", *SET_UP])
+    refer = f'dialog bob REFER headers="Refer-To: <{contact}>"'
+    expect(flow, (refer, f"<- INVITE {behind[:20]}"))
+    assert len(flow.world.dialog_table.scan(0, 9)[0]) == 2
+    flow.run(["reply bob 200 NOTIFY", "wait 40"])
+    assert flow.phones["bob"].last("NOTIFY").body.startswith(b"SIP/2.0 408 ")

@@ -84,7 +84,6 @@ class Accepted:
     def begin(self, call: ServerRequest) -> None:
         """Let the INVITE come in: its answers are heard, and its call has a record."""
         transfer = self.transfer
-        call.uncover()  # not later: that forgets how it came in, and its record
         transfer.call, transfer.invite = call, self.invite
         transfer.joints.home.receive(call, self.receiver, transfer.hear)
         begin_record(call, self.plan, self.user, transfer.key)
