@@ -314,3 +314,16 @@ def test_to_a_contact_that_is_hidden_in_itself(tmp_path: Path, times: int) -> No
     assert len(flow.world.dialog_table.scan(0, 9)[0]) == 2
     flow.run(["reply bob 200 NOTIFY", "wait 40"])
     assert flow.phones["bob"].last("NOTIFY").body.startswith(b"SIP/2.0 408 ")
+
+
+@pytest.mark.parametrize("death", [[], ["forget"]])
+def test_the_answer_to_an_update_of_ours_counts(tmp_path: Path, death: list[str]) -> None:
+    """With a shorter session, and another Contact."""
+    flow = Flow(tmp_path)
+    timer = "Allow: UPDATE|Supported: timer|Session-Expires: 600;refresher=uas"
+    flow.run(["world policy=stands_and_transfers dialogs=100", *SET_UP[:3]])
+    flow.run([f'invite carrier bob headers="{timer}"', *SET_UP[4:], "wait 300"])
+    expect(flow, ("sweep", "carrier <- UPDATE"))
+    said = 'headers="Session-Expires: 100;refresher=uac" contact=sip:new@198.51.100.7'
+    flow.run([*death, f"reply carrier 200 UPDATE {said}", "wait 50"])
+    expect(flow, ("sweep", "carrier <- UPDATE sip:new@"))

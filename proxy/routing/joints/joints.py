@@ -367,23 +367,25 @@ class Joints(MovedCalls):
     def acknowledges(self, answer: Message, dialog: Dialog) -> bool:
         """Send the ACK of a re-INVITE for whose answer nobody waits any more; False: it is another.
 
-        The worker that has sent it may have died before the ACK left.
+        The worker that has sent it may have died before the ACK left. An UPDATE needs none, but
+        what its answer says of session and Contact is noted likewise.
         """
         hidden = hidden_in(dialog.payload, dialog.leg)
         number = answer.cseq + (0 if hidden is None else hidden.shift(dialog.from_caller))
         is_first = dialog.from_caller and number == get_u32(dialog.payload, AT_INVITE_CSEQ)
-        if answer.cseq_method != "INVITE" or not 200 <= answer.status < 300 or is_first:
+        method = answer.cseq_method
+        if method not in CHANGING or not 200 <= answer.status < 300 or is_first:
             return False
         calls = [each for each in (dialog, self.partner(dialog)) if each is not None]
         plans = [plan_in(each.payload) for each in calls]
-        if any(plan is not None and plan.step != JOINED for plan in plans):
+        if method == "INVITE" and any(plan is not None and plan.step != JOINED for plan in plans):
             return False
         end = End(dialog.key, dialog.did, find_tag(dialog), not dialog.from_caller)
         leg = dialog.record().callee(end.tag) or Leg()
-        last = name_of(end, "INVITE", last_sent(leg, end.is_caller))
+        last = name_of(end, method, last_sent(leg, end.is_caller))
         if answer.branch == self.worker.signer.own_branch(last):  # else late, or made up
             note_answer(self, end, answer)
-        return self.acknowledge(end, number, b"") is not None
+        return method == "UPDATE" or self.acknowledge(end, number, b"") is not None
 
     def is_forsaken(self, answer: Message, dialog: Dialog, joint: Joint) -> bool:
         """Whether nobody has gone on with a call since it was taken, or is going to."""
