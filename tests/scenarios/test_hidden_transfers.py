@@ -327,3 +327,51 @@ def test_the_answer_to_an_update_of_ours_counts(tmp_path: Path, death: list[str]
     said = 'headers="Session-Expires: 100;refresher=uac" contact=sip:new@198.51.100.7'
     flow.run([*death, f"reply carrier 200 UPDATE {said}", "wait 50"])
     expect(flow, ("sweep", "carrier <- UPDATE sip:new@"))
+
+
+def ringing(folder: Path, method: str, policy: str = "stands_and_transfers") -> Flow:
+    """Bob, who leaves the refreshes to us, has transferred; in ten seconds one is due."""
+    flow = Flow(folder)
+    lines = f"Content-Type: application/sdp|Allow: {method}|Session-Expires: 120;refresher=uac"
+    flow.run([f"world policy={policy} dialogs=100", "phone moh 192.0.2.9:5060", *SET_UP[:3]])
+    flow.run([f'{SET_UP[3]} headers="Content-Type: application/sdp" body=carrier'])
+    flow.run([f'reply bob 200 headers="{lines}" body=bob', "ack carrier", "wait 50"])
+    flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@example.com>|Refer-Sub: false"'])
+    flow.run(["wait 0", "reply carol 180"])
+    return flow
+
+
+@pytest.mark.parametrize(("method", "body"), [("UPDATE", b""), ("INVITE", b"carrier")])
+def test_who_transfers_and_stays_is_refreshed_while_it_rings(
+    tmp_path: Path, method: str, body: bytes
+) -> None:
+    """He gets his call back if nobody answers."""
+    flow = ringing(tmp_path, method)
+    for seconds in (10, 60):
+        (refresh,) = flow.run([f"wait {seconds}", "sweep"])[1:]
+        assert refresh.startswith(f"bob <- {method}")
+        assert flow.phones["bob"].last(method).body == body
+        flow.run([f"reply bob 200 {method}"])
+    expect(flow, *MOVED)
+
+
+@pytest.mark.parametrize("steps", range(3))
+def test_who_transfers_and_knows_the_call_no_more_has_left(tmp_path: Path, steps: int) -> None:
+    """The others talk all the same."""
+    flow = ringing(tmp_path, "UPDATE")
+    flow.run(["wait 10"])
+    expect(flow, ("sweep", "bob <- UPDATE"), *MOVED[:steps])
+    flow.run(["reply bob 481 UPDATE"])
+    expect(flow, *MOVED[steps:], *JOINED)
+
+
+def test_no_refresh_takes_who_transfers_off_hold(tmp_path: Path) -> None:
+    flow = ringing(tmp_path, "INVITE", "stands_and_plays_music")
+    said = 'headers="Content-Type: application/sdp" body="m=audio 4000 RTP/AVP 0"'
+    flow.run([f"reply moh 200 {said}", "wait 0", f"reply carrier 200 {said}", "wait 1"])
+    hold = flow.phones["bob"].last("INVITE")
+    flow.run(["wait 10", "sweep"])
+    assert flow.phones["bob"].last("INVITE").data == hold.data
+    flow.run([f"reply bob 200 {said}", "wait 60", "sweep"])
+    refresh = flow.phones["bob"].last("INVITE")
+    assert (refresh.cseq, refresh.body) == (hold.cseq + 1, hold.body)

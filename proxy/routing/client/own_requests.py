@@ -16,7 +16,7 @@ from proxy.dialog import layout as at
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.due import Intervals, Ping, end_due, has_waited, next_due, pings_due, presume_ack
-from proxy.dialog.joint import End, is_own_leg, is_there, open_end, plan_in
+from proxy.dialog.joint import CALLING, End, is_own_leg, is_there, open_end, plan_in
 from proxy.dialog.numbering import take_number
 from proxy.dialog.session_timers import note_refresh, timers_of
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
@@ -173,14 +173,22 @@ class OwnRequests:
                 self._send_ping(record, leg, ping, number, since)
 
     def _keep_session(self, dialog: Dialog, pings: list[Ping]) -> None:
-        """Refresh the session of who is being transferred, for the new party may ring for minutes.
+        """Refresh the sessions in a transfer, for the new party may ring for minutes.
 
-        By UPDATE alone: a re-INVITE would cross those of the transfer, or undo them.
+        A re-INVITE would cross those of the transfer, or undo them: who is moved gets his as a step
+        of it (joints/renewal.py), and who has asked for it only while he is asked nothing else.
         """
         plan = plan_in(dialog.payload)
-        refresh = None if plan is None else Ping(not plan.is_caller, "UPDATE")
-        if refresh is not None and refresh in pings:
-            self._ping(dialog, [refresh])
+        if plan is None or not pings:
+            return
+        wanted, asker = [Ping(not plan.is_caller, "UPDATE")], bool(plan.is_caller)
+        timer = timers_of(dialog.record()).get(asker)
+        if timer is not None and plan.has_both and timer.due <= self.worker.wall:
+            wanted.append(Ping(asker, "UPDATE"))
+            if plan.step == CALLING and not self.joints.transfer(dialog.key).is_holding:
+                wanted.append(Ping(asker, "INVITE"))
+        if due := [ping for ping in pings if ping in wanted]:
+            self._ping(dialog, due)
 
     def _send_ping(
         self, record: DialogRecord, leg: Leg, ping: Ping, number: int, since: int
@@ -199,7 +207,7 @@ class OwnRequests:
             method = "UPDATE" if headers else "OPTIONS"
         content = Content(headers, sdp)
         self.worker.counters.add(DIALOG_PINGS, 1)
-        report = partial(self._pinged, record.key, PING_ENDS[ping.method], since)
+        report = partial(self._pinged, record.key, ping.to_caller, PING_ENDS[ping.method], since)
         if timer is not None and headers:
             report = partial(self._refreshed, record.key, ping.to_caller, report)
         hear = None
@@ -222,16 +230,23 @@ class OwnRequests:
             dialog.change(again)
         report(status)
 
-    def _pinged(self, key: bytes, reason: EndReason, since: int, status: int) -> None:
+    def _pinged(
+        self, key: bytes, to_caller: bool, reason: EndReason, since: int, status: int
+    ) -> None:
         """A ping was answered, or not at all.
 
         If the tag, and with it the address, was elsewhere meanwhile, the answer went there, and
-        silence says nothing.
+        silence says nothing. A call goes on without somebody who has transferred it.
         """
         dialog = self._open(key) if status in DEAD else None
-        if dialog is None or not dialog.is_live:
+        if dialog is None or not dialog.is_live or not is_there(dialog.record(), to_caller):
             return
-        if self.tracker.store.acting_since(dialog.payload) == since:
+        if self.tracker.store.acting_since(dialog.payload) != since:
+            return
+        plan = plan_in(dialog.payload)
+        if plan is not None and bool(plan.is_caller) == to_caller and not plan.cancels:
+            self.joints.transfer(key).has_left()
+        else:
             self.end(dialog, reason)
 
     def ask(self, key: bytes, to_caller: bool = False) -> None:
@@ -266,7 +281,7 @@ class OwnRequests:
             return
         dialog = self._open(key)
         if to_caller or (dialog is not None and open_end(dialog.record())):
-            self._pinged(key, EndReason.PING_TIMEOUT, since, status)
+            self._pinged(key, to_caller, EndReason.PING_TIMEOUT, since, status)
         else:
             self.ask(key, to_caller=True)
 

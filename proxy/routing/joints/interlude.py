@@ -192,7 +192,12 @@ class Interlude(Timed):
         _, plan = self.transfer.opened()
         if plan is not None and plan.step == CALLING and plan.has_both:
             leaver, held = plan.leaver(self.transfer.key), on_hold(self.said)
-            Reinvite(self.transfer, leaver, "held_off_as", held, nothing).begin()
+            self.transfer.is_holding = True
+            Reinvite(self.transfer, leaver, "held_off_as", held, self.held_off).begin()
+
+    def held_off(self, said: bytes, answer: bytes) -> None:
+        """He has taken that, or does not want to."""
+        self.transfer.is_holding = False
 
     def give_back(self, plan: Plan) -> None:
         """The new party does not come: both who have talked before do so again."""

@@ -106,6 +106,7 @@ class Transfer(Timed):
         self.pauses = 0  # how often that was so
         self.acknowledgement: Acknowledgement | None = None
         self.interlude: Interlude | None = None  # who is moved waits at a media server
+        self.is_holding = False  # who has asked for it has yet to answer what puts him on hold
 
     # -- what the new party says ------------------------------------------------------------------
 
