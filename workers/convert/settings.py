@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import json
+import math
 import os
 import re
 from collections.abc import Callable
@@ -18,7 +19,7 @@ from workers.convert.report import CARRIED, DECIDE, IDLE, Account
 from workers.convert.scope import DIALOG_FLAG
 from workers.convert.words import CALLS, COMFORT, RECORDS, SAFETY, SET, Word, words
 from workers.settings.gateways import checked_uri
-from workers.settings.phones import LONGEST_EXPIRES
+from workers.settings.sections import Config
 
 Value = str | int | float | bool | list[str]
 SECTIONS: Final = words(
@@ -216,6 +217,15 @@ def _number(value: str) -> int | None:
     return int(found[1]) if found else None
 
 
+def _bounded(word: Word, number: float) -> float:
+    """The nearest number that our setting takes."""
+    section, key = word.ours[1:].split("] ")
+    model: Any = Config.model_fields[section].annotation
+    for note in model.model_fields[key].metadata:
+        number = min(max(number, getattr(note, "ge", 0)), getattr(note, "le", math.inf))
+    return number
+
+
 def _listeners(made: Settings, word: Word, name: str, value: str) -> None:
     for each in _NEXT_LISTENER.split(value):
         _listener(made, word, name, each)
@@ -277,7 +287,7 @@ def _port(made: Settings, word: Word, name: str, value: str) -> None:
 def _workers(made: Settings, word: Word, name: str, value: str) -> None:
     number = _number(value)
     if number:
-        made.put(word, min(number, 64), name)
+        made.put(word, _bounded(word, number), name)
 
 
 def _advertised(made: Settings, word: Word, name: str, value: str) -> None:
@@ -338,18 +348,7 @@ def _storage_mode(made: Settings, word: Word, name: str, value: str) -> None:
 def _seconds(made: Settings, word: Word, name: str, value: str) -> None:
     number = _number(value)
     if number is not None and (number or word.ours == "[nat] ping"):
-        least, most = _RANGES.get(word.ours, (1, 86_400))
-        made.put(word, min(max(number, least), most), name.replace(".", " "))
-
-
-_RANGES: Final = {  # of settings that take other numbers than from a second to a day
-    "[storage] interval_seconds": (1, 3_600),
-    "[auth] nonce_lifetime": (5, 86_400),
-    "[dialog] default_timeout": (1, 31_536_000),
-    "[dialog] hash_size": (1, 1 << 24),
-    "[nat] ping": (0, 3_600),
-    **{f"[registrar] {each}_expires": (1, LONGEST_EXPIRES) for each in ("min", "default", "max")},
-}
+        made.put(word, _bounded(word, number), name.replace(".", " "))
 
 
 def _truth(made: Settings, word: Word, name: str, value: str) -> None:
@@ -362,21 +361,21 @@ def _match_call_id(made: Settings, word: Word, name: str, value: str) -> None:
 
 
 def _contacts(made: Settings, word: Word, name: str, value: str) -> None:
-    made.put(word, min(_number(value) or 32, 32), "registrar max_contacts")
+    made.put(word, _bounded(word, _number(value) or math.inf), "registrar max_contacts")
 
 
 def _answer_seconds(made: Settings, word: Word, name: str, value: str) -> None:
     number = _number(value)
     if number:
         seconds = number // 1000 if number >= 1000 and name.endswith("timer") else number
-        made.put(word, max(min(seconds, 3600), 1), name.replace(".", " "))
+        made.put(word, _bounded(word, seconds), name.replace(".", " "))
 
 
 def _failover_seconds(made: Settings, word: Word, name: str, value: str) -> None:
     number = _number(value)
     if number:
         seconds = number / 1000 if number >= 500 else number
-        made.put(word, min(max(float(seconds), 0.5), 32.0), name.replace(".", " "))
+        made.put(word, float(_bounded(word, seconds)), name.replace(".", " "))
 
 
 def _dialog_mode(made: Settings, word: Word, name: str, value: str) -> None:
@@ -453,8 +452,7 @@ def _flood(made: Settings, word: Word, name: str, value: str) -> None:
     made.put("[flood] enabled", True, "pike")
     number = _number(value)
     if number:
-        most = 60 if "unit" in word.ours and "sampling" in word.ours else 86_400
-        made.put(word, min(number, most), name.replace(".", " "))
+        made.put(word, _bounded(word, number), name.replace(".", " "))
 
 
 def _records(made: Settings, word: Word, name: str, value: str) -> None:
