@@ -84,9 +84,8 @@ def _after_m4(path: Path, name: str) -> list[Line]:
     for text in decode(ran.stdout).split("\n"):
         if sync := _SYNC.fullmatch(text):
             number = int(sync[1]) - 1
-            file = (
-                name if sync[2] in (None, path.name) else (Path(name).parent / sync[2]).as_posix()
-            )
+            if sync[2]:  # m4 names a file only where another one begins
+                file = (Path(name).parent / sync[2]).as_posix()
             continue
         number += 1
         lines.append(Line(file, number, text))

@@ -122,7 +122,7 @@ def test_what_stands_in_quotes_or_does_something_is_not_simplified():
 def test_the_report_names_the_file_and_the_lines_of_each_verdict(tmp_path):
     (tmp_path / "a").mkdir()
     (tmp_path / "a/more.cfg").write_text("include(`part.m4')dnl\nstrip(3);\ndnl\nstrip(4);\n")
-    (tmp_path / "a/part.m4").write_text("strip(1);\nstrip(2);\n")
+    (tmp_path / "a/part.m4").write_text("strip(1);\ndnl\nstrip(2);\n")
     text = """\
 modparam("tls_mgm", "require_cert", "0")
 route {
@@ -148,7 +148,7 @@ Carried over:
   x.cfg:5-6  routing.py, route[]
   x.cfg:7  nobody gets further than this
   x.cfg:8  routing.py, route[]
-  a/part.m4:1-2  routing.py, route[]
+  a/part.m4:1-3  routing.py, route[]
   a/more.cfg:2-4  routing.py, route[]
   x.cfg:10-11  routing.py, route[]
 
