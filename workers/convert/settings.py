@@ -347,7 +347,7 @@ def _storage_mode(made: Settings, word: Word, name: str, value: str) -> None:
 
 def _seconds(made: Settings, word: Word, name: str, value: str) -> None:
     number = _number(value)
-    if number is not None and (number or word.ours == "[nat] ping"):
+    if number or (number == 0 and word.ours in ("[nat] ping", "[registrar] min_expires")):
         made.put(word, _bounded(word, number), name.replace(".", " "))
 
 

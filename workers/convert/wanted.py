@@ -50,10 +50,10 @@ def complete(made: Settings, policy: str, notes: Container[str] = ()) -> None:
 def _order(made: Settings) -> None:
     """min_expires, default_expires and max_expires in this order, as sipherd wants them."""
     given = {name: made.value("registrar", f"{name}_expires") for name in ("min", "default", "max")}
-    least = int(str(given["min"] or 60))
+    least = 60 if given["min"] is None else int(str(given["min"]))
     most = max(int(str(given["max"] or 7200)), least)
     usual = min(max(int(str(given["default"] or 3600)), least), most)
-    for name, value, default in (("min", least, 60), ("default", usual, 3600), ("max", most, 7200)):
+    for name, value, default in (("default", usual, 3600), ("max", most, 7200)):
         if value != (given[name] or default):
             made.put(f"[registrar] {name}_expires", value)
 
