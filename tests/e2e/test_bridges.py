@@ -12,6 +12,7 @@ from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Dialog
 from tests.e2e.conftest import run_server
 from tests.e2e.death import Death
+from tests.e2e.test_transfers import expect_rest
 
 pytestmark = pytest.mark.ours
 
@@ -69,6 +70,7 @@ def test_a_side_is_moved_and_moved_again(sipherd, talking):
     assert not bob.asked("NOTIFY")
     ann.reach(ours, carl)
 
+    expect_rest(sipherd, carl)
     shown = session(sipherd, carl)
     first, second = shown["BRIDGE_ENTITIES"]
     assert (shown["state"], first["type"], second["type"]) == (4, 0, 1)

@@ -77,6 +77,7 @@ def test_softphones_hear_the_media_server_while_it_rings(baresip, sipherd):
     carol.command("hangup")
     media.wait_event("CALL_CLOSED")
     assert wait_until(lambda: caller.heard(bob.tone, since), 20, 0.1), caller.output
+    assert wait_until(lambda: not sipherd.ctl("b2b_list")["Tuples"], 20, 0.1)
 
     since = length(caller)
     bob.command("transfer", f"sip:carol@{carol.domain}")

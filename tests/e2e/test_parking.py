@@ -16,7 +16,7 @@ from tests.e2e.baresip_runner import called_from_outside, write_tone
 from tests.e2e.conftest import run_server
 from tests.e2e.death import Death
 from tests.e2e.test_media import are_free
-from tests.e2e.test_transfers import records
+from tests.e2e.test_transfers import expect_history, records
 
 pytestmark = pytest.mark.ours
 
@@ -90,7 +90,7 @@ def test_who_is_parked_hears_music_until_he_is_fetched(baresip, sipherd, engine)
     carol.wait_event("CALL_ESTABLISHED")
     assert wait_until(lambda: carol.heard(caller.tone), 20, 0.1), carol.output
     assert wait_until(lambda: caller.heard(carol.tone), 20, 0.1), caller.output
-    assert is_free(sipherd, "701")
+    assert wait_until(lambda: is_free(sipherd, "701"), 10.0)
     caller.command("hangup")
     carol.wait_event("CALL_CLOSED")
     assert wait_until(lambda: are_free([engine]), 20, 0.1)
@@ -98,8 +98,7 @@ def test_who_is_parked_hears_music_until_he_is_fetched(baresip, sipherd, engine)
     first, waited, fetched = records(sipherd)
     assert [each["transferred_by"] for each in (first, waited)] == ["", "bob@example.com"]
     assert (first["joined"], fetched["joined"]) == (fetched["did"], first["did"])
-    told = [each["event"] for each in sipherd.ctl("history", about="701")["events"]]
-    assert any("called, transferred by bob@example.com, talked for" in each for each in told), told
+    expect_history(sipherd, "701", "called, transferred by bob@example.com, talked for")
 
 
 STEPS = [
@@ -169,10 +168,11 @@ def test_a_place_is_free_when_its_caller_has_hung_up(sipherd, party):
 
     def park(caller: Party) -> tuple[Dialog, Packet]:
         """Bob transfers a caller; what becomes of it."""
-        bob.seen.clear()
-        call, his = caller.talk_to(bob)
-        bob.refer(his, "70b@example.com")
-        return call, bob.expect("NOTIFY", "terminated")
+        heard, told = len(bob.asked("ACK")), len(bob.asked("NOTIFY", "terminated"))
+        call = caller.call(f"sip:{bob.user}@example.com")
+        bob.expect("ACK", after=heard)
+        bob.refer(bob.taken(), "70b@example.com")
+        return call, bob.expect("NOTIFY", "terminated", after=told)
 
     call, told = park(first)
     assert "200 OK" in told.body
@@ -192,10 +192,9 @@ def test_who_parked_somebody_is_called_when_nobody_has_come(sipherd, party):
     ours, his = caller.talk_to(bob)
     bob.refer(his, "70c@example.com")
     bob.expect("BYE")
-    bob.seen.clear()
-    assert "<sip:caller-back@" in bob.expect("INVITE").get("From")
-    bob.expect("INVITE", "m=audio")
-    bob.expect("ACK")
+    assert "<sip:caller-back@" in bob.expect("INVITE", after=1).get("From")
+    bob.expect("INVITE", "m=audio", after=1)
+    bob.expect("ACK", after=1)
     caller.reach(ours, bob)
     assert wait_until(lambda: is_free(sipherd, "70c"), 10.0)
 

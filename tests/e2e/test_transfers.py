@@ -22,6 +22,7 @@ from tests.e2e.conftest import run_server
 from tests.e2e.death import Death
 from tests.e2e.test_authentication import PASSWORD, SETTINGS, add_users
 from tests.e2e.test_media import Ear, are_free, call_up, carried_by, talk
+from workers.control.commands.b2b import BRIDGED
 
 pytestmark = pytest.mark.ours
 
@@ -38,6 +39,25 @@ def records(server: Sipherd) -> list[dict[str, Any]]:
     path = server.directory / "calls.json"
     lines = path.read_text().splitlines() if path.exists() else []
     return sorted(map(json.loads, lines), key=lambda call: call["start"])
+
+
+def expect_history(server: Sipherd, about: str, words: str) -> None:
+    """It hears of a call after its record is written."""
+
+    def told() -> str:
+        return "\n".join(each["event"] for each in server.ctl("history", about=about)["events"])
+
+    assert wait_until(lambda: words in told(), 20, 0.1), told()
+
+
+def expect_rest(server: Sipherd, party: Party) -> None:
+    """Until the transfer to somebody is over: who has left has answered his BYE."""
+
+    def states() -> list[int]:
+        found = server.ctl("b2b_list")["Tuples"]
+        return [each["state"] for each in found if party.user in str(each["BRIDGE_ENTITIES"])]
+
+    assert wait_until(lambda: states() == [BRIDGED], 20, 0.1), states()
 
 
 def test_softphones_hear_who_has_called_one_of_them(baresip, sipherd):
@@ -59,8 +79,7 @@ def test_softphones_hear_who_has_called_one_of_them(baresip, sipherd):
     first, second = records(sipherd)
     assert (first["transferred_by"], second["transferred_by"]) == ("", "bob@example.com")
     assert (first["joined"], second["joined"]) == (second["did"], first["did"])
-    told = [each["event"] for each in sipherd.ctl("history", about="carol")["events"]]
-    assert any("called, transferred by bob@example.com, talked for" in each for each in told), told
+    expect_history(sipherd, "carol", "called, transferred by bob@example.com, talked for")
 
 
 MOVED = "INVITE m=audio 23996 "
@@ -118,6 +137,7 @@ def test_both_sides_of_a_consultation_are_joined(sipherd, party, number):
     assert wait_until(lambda: len(bob.asked("BYE")) == 2)
     caller.reach(ours, other)
     other.reach(hers, caller)
+    expect_rest(sipherd, other)
     other.refer(hers, f"{third.user}@example.com")
     other.expect("NOTIFY", "SIP/2.0 200 OK")
     other.expect("BYE")
