@@ -4,8 +4,8 @@
 
 Phones log in with a password and call: two phones of one user ring, a caller gives up, PRACK, the
 session changes, an app is woken, a policy takes its time. An rtpengine carries their media, if it
-is installed. No phone repeats anything but a MESSAGE, so what a node drops or answers twice is
-noticed. Each round begins at another node; with a seed, the nodes are drawn instead.
+is installed. No phone repeats anything but a MESSAGE and a CANCEL, so what a node drops or answers
+twice is noticed. Each round begins at another node; with a seed, the nodes are drawn instead.
 Exit status 1: something does not add up; 77: this process may not make namespaces.
 """
 
@@ -18,6 +18,7 @@ import select
 import shutil
 import socket
 import sys
+import time
 import traceback
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -37,6 +38,7 @@ from loadtests.results.command import measure, options
 PASSWORD: Final = "correct-horse"
 CALLS: Final = 200  # room for so many
 THOUGHT_S: Final = 0.5  # of the policy, about what has a subject
+EARLY_S: Final = 0.15  # half of what a CANCEL waits for the news of its INVITE
 SUBJECT: Final = "Subject: think about it\r\n"
 LOOKS: Final = 5  # whether all is quiet; a transaction lives for 32 s
 SETTINGS: Final = """
@@ -59,6 +61,8 @@ async def on_request(request):
         request.relay()
     elif request.message.named(b"Subject"):
         await request.sleep({THOUGHT_S})
+        while request.method == "INVITE" and not request.cancelled:
+            await request.sleep({THOUGHT_S})
         request.relay(request.lookup())
     elif await request.authorize():
         if request.method == "REGISTER":
@@ -78,12 +82,15 @@ class Router:
         self.nodes, self.last = nodes, 0
         self.chance = random.Random(seed) if seed else None
         self.taken: list[int] = []
+        self.avoided = 0  # a node that gets nothing for now
 
     def next(self) -> int:
         """The number of a node."""
         self.last = self.last % self.nodes + 1
         if self.chance is not None:
             self.last = self.chance.randint(1, self.nodes)
+        if self.last == self.avoided:
+            return self.next()
         self.taken.append(self.last)
         return self.last
 
@@ -96,10 +103,21 @@ class Scattered(Phone):
         self.router = router
         self.login = Credentials(user, PASSWORD)
         self.calling = Credentials(user, PASSWORD)
+        self.given_up = ""  # the Call-ID of an INVITE that must never come
 
     def send(self, data: str | bytes, to: tuple[str, int] | None = None) -> None:
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self.router.next())
         super().send(data, to)
+
+    def receive_raw(self, timeout: float = 2.0) -> bytes | None:
+        """As any phone; but it is deaf to the CANCEL of what was `given_up`.
+
+        That goes on without state (§16.10) from a node that has waited for news in vain.
+        """
+        while (data := super().receive_raw(timeout)) and data.startswith(b"CANCEL "):
+            if Packet(data).get("call-id") != self.given_up:
+                break
+        return data
 
     def registration(self, login: str) -> str:
         """A REGISTER with these credentials."""
@@ -267,14 +285,30 @@ class Round:
         hang_up(self.alice, self.alice, self.awake, (text, asked, answer))
 
     def hesitate(self) -> None:
-        """Alice gives up, and says something twice, before a policy has decided anything."""
-        text = self.alice.invite(self.callee, SUBJECT)
-        self.alice.send(text)
-        self.alice.cancel(text)
-        while not select.select([self.alice.sock], [], [], T1)[0]:
-            self.alice.cancel(text)  # as phones do until it is answered
-        self.alice.expect(200, "CANCEL")
-        self.alice.ack_failure(text, self.alice.expect(487, "INVITE"))
+        """Alice gives up before a policy has decided anything; no CANCEL lands where that waits."""
+        alice, text = self.alice, self.alice.invite(self.callee, SUBJECT)
+        call = Packet(text.encode()).get("call-id")
+        alice.send(text)
+        alice.router.avoided, began = alice.router.last, time.monotonic()
+        alice.cancel(text)
+        if came := self.bob.find(lambda got: got.get("call-id") == call, EARLY_S):
+            assert came.method == "CANCEL", came.data
+            assert time.monotonic() - began >= EARLY_S, "it has not waited for news"
+        self.bob.given_up = self.desk.given_up = call
+
+        def is_final(got: Packet) -> bool:
+            return got.status >= 200 and got.get("call-id") == call
+
+        while not (end := alice.find(is_final, T1)):
+            assert time.monotonic() - began < PATIENCE_S, "the CANCEL is not answered"
+            alice.cancel(text)  # as phones do until it is answered
+        assert (end.status, end.method) == (200, "CANCEL"), end.data
+        alice.seen.add(end.data)
+        alice.router.avoided = 0
+        alice.ack_failure(text, alice.expect(487, "INVITE"))
+
+    def stutter(self) -> None:
+        """Alice says something twice, to two nodes, before either has answered."""
         text = self.alice.request("MESSAGE", f"sip:{self.callee}@{DOMAIN}", headers=SUBJECT)
         self.alice.send(text)
         asked = self.alice.router.last
@@ -290,7 +324,8 @@ class Round:
     def play(self) -> str:
         """All of it; what went wrong, if anything."""
         steps: list[Callable[[], None]] = [
-            *(self.logins, self.fork, self.cancel, self.prack, self.wake, self.hesitate)
+            *(self.logins, self.fork, self.cancel, self.prack, self.wake),
+            *(self.hesitate, self.stutter),
         ]
         for step in steps:
             try:
