@@ -5,13 +5,16 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
 
 from loadtests.machine.ports import free_port
-from loadtests.nodes.servers import DOMAIN
+from loadtests.nodes.servers import DOMAIN, wait_until
 from loadtests.phones.phone import PATIENCE_S, Phone, talk
 from loadtests.phones.push_service import PushService
+from proxy.cluster.settings import Pace
+from proxy.cluster.standing import COMPLETE
 from tests.e2e.push_service import App
 from tests.e2e.stream_phone import StreamPhone
 from tests.process.cluster_harness import Make, Pair, both, knows
@@ -19,6 +22,7 @@ from tests.process.process_harness import Server, wait_for
 
 pytestmark = pytest.mark.compiled
 
+REPAIRED_S = Pace().repair / 1_000 + PATIENCE_S  # what is lost while nodes find their ways
 DIALOGS = "[dialog]\nenabled = true\n"
 HOMES = 'insecure = true\nhomes = { "127.0.0.1:AT1" = [1], "127.0.0.1:AT2" = [2] }\n'
 SITES = """insecure = true
@@ -156,6 +160,13 @@ def test_an_app_rings_wherever_it_wakes_up(make_server, ports, service, wakes_at
         assert service.told.empty()
 
 
+def has_met_all(server: Server) -> bool:
+    """Whether the nodes of both sites take its changes as they come."""
+    clusters = server.ctl("cluster_status")["Clusters"]
+    said = [[*each["nodes"].values()] for each in clusters if each["cluster_id"] == 3]
+    return said == [[COMPLETE] * 3]
+
+
 def test_two_sites_with_a_pair_each(make_server):
     pair = Pair(make_server)
     partner = {1: 2, 2: 1, 3: 4, 4: 3}
@@ -172,6 +183,8 @@ def test_two_sites_with_a_pair_each(make_server):
         each.launch()
     for each in nodes.values():
         wait_for(lambda each=each: " running " in each.log)
+    for each in nodes.values():
+        assert wait_until(partial(has_met_all, each), REPAIRED_S, 0.1), each.log
     with (
         Phone("caller", ("127.0.0.1", nodes[1].port)) as caller,
         Phone("natted", ("127.0.0.1", nodes[3].port)) as natted,
@@ -179,7 +192,7 @@ def test_two_sites_with_a_pair_each(make_server):
         caller.register()
         natted.register()
         for server, user in ((nodes[1], "natted"), (nodes[2], "natted"), (nodes[3], "caller")):
-            wait_for(lambda server=server, user=user: knows(server, user))
+            assert wait_until(partial(knows, server, user), REPAIRED_S), server.log
         natted.sock.connect(("127.0.0.1", nodes[3].port))  # its NAT admits nobody else
         caller.sock.connect(("127.0.0.1", nodes[1].port))
         talk(caller, natted)
