@@ -8,7 +8,8 @@ open loop, whatever the server does, with calls that are hung up after two secon
 capacity for ten seconds. Goodput counts what was done by what it costs: a call as many times a
 refresh as it was measured to take. `--policy-us` makes the policy burn so much time for each new
 request, as one that does something would; `--untimed` asks only for what no clock decides, at a
-`--rate` that is surely too much, and measures nothing.
+`--rate` that is surely too much, and measures nothing; it offers that again until more than
+`--least` calls have been hung up and phones refreshed.
 Exit status 1: a bar is not met.
 """
 
@@ -41,6 +42,15 @@ P99_MS: Final = 100.0
 CALM_S: Final = 5.0
 GROWTH_BYTES: Final = 32 << 20
 SAMPLE_S: Final = 1.0
+OFFERS: Final = 20  # untimed, at most
+SUMMED: Final = (
+    "calls",
+    "calls_refused",
+    "refreshes",
+    "refreshes_refused",
+    "byes",
+    "byes_answered",
+)
 BURN: Final = """import time
 from importlib.machinery import SourceFileLoader
 
@@ -162,6 +172,17 @@ def offer(
     return generate(server, "mix", *load, timeout=seconds + 180, strict=False)
 
 
+def offer_enough(server: Server, window: int, args: argparse.Namespace) -> dict[str, Any]:
+    """The mix, as often as a slow machine needs it to get something done; the counts of all."""
+    found = dict.fromkeys(SUMMED, 0)
+    for _ in range(OFFERS):
+        last = offer(server, window, args.rate, args.seconds)
+        found = {name: found[name] + last[name] for name in SUMMED}
+        if min(found["byes"], found["refreshes"]) > args.least:
+            break
+    return last | found
+
+
 def measure(
     server: Sipherd, window: int, args: argparse.Namespace, memory: Memory
 ) -> dict[str, Any]:
@@ -188,7 +209,7 @@ def run(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
     try:
         with on(ours), Memory(server) as memory:
             if args.untimed:
-                found = offer(server, window, args.rate, args.seconds)
+                found = offer_enough(server, window, args)
             else:
                 found = measure(server, window, args, memory)
         counted = server.statistics("sipherd:")
@@ -208,7 +229,7 @@ def run(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
 
 
 def main() -> int:
-    parser = options(__doc__, seconds=120.0, factor=2.0, policy_us=0)
+    parser = options(__doc__, seconds=120.0, factor=2.0, policy_us=0, least=0)
     parser.add_argument("--rate", type=float, help="operations per second instead of a factor")
     parser.add_argument("--untimed", action="store_true")
     args = parser.parse_args()

@@ -98,7 +98,7 @@ def test_a_short_soak():
 
 def test_twice_too_much_costs_no_call_that_has_begun():
     load = ("--seconds", 3, "--rate", 6_000, "--policy-us", 300)  # one core does 3,000
-    report = run("speed.overload", *load, "--untimed")
+    report = run("speed.overload", *load, "--untimed", "--least", 100)
     assert report["byes"] > 100
     assert report["refreshes"] > 100
     assert report["shed"]["invites"] > 0
