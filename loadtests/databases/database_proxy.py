@@ -46,7 +46,6 @@ class DatabaseProxy:
     answers: list[Answer] = field(default_factory=list)
     words: dict[bytes, bytes] = field(default_factory=dict)  # of statements, and what they become
     port: int = field(default_factory=free_port)
-    closed: int = 0  # connections that nobody had used
     is_cut: bool = False
     asked: deque[str] = field(default_factory=lambda: deque(maxlen=100))  # the latest statements
     open: dict[asyncio.Task[None], asyncio.StreamWriter] = field(default_factory=dict)
@@ -140,6 +139,13 @@ class DatabaseProxy:
         await asyncio.gather(*ended, return_exceptions=True)
         await asyncio.sleep(0)  # only now are the sockets closed
 
+    def hang_up(self) -> int:
+        """From another thread: close all that is open now; how many connections that were."""
+        tasks = list(self.open)
+        if tasks:
+            asyncio.run_coroutine_threadsafe(self.end(), tasks[0].get_loop()).result()
+        return len(tasks)
+
     async def mended(self) -> None:
         """Returns when it is not cut; what has come waits, as what TCP sends again."""
         while self.is_cut:
@@ -150,7 +156,6 @@ class DatabaseProxy:
         now = asyncio.get_running_loop().time
         while not self.idle_s or now() < used[0] + self.idle_s:
             await asyncio.sleep(self.idle_s / 20 or 1.0)
-        self.closed += 1
 
     def answer_to(self, statement: str) -> Answer | None:
         """What is said instead of the server, if anything."""

@@ -28,7 +28,6 @@ from workers.storage.setup import check, create
 from workers.storage.subscribers import add_user
 from workers.testing.fake_worker import KeptLog
 
-IDLE_S = 0.2
 THROUGH = 'mode = "single-instance-sql-write-through"'
 ONE = text("SELECT 1")
 COLUMNS = "information_schema.COLUMNS"
@@ -71,10 +70,9 @@ def make_database(address: str, log: KeptLog) -> Iterator[Callable[..., Database
 @pytest.mark.parametrize("reading", [True, False])
 def test_a_closed_connection_costs_no_question(make_database, proxy, log, reading):
     database = make_database(reading)
-    proxy.idle_s = IDLE_S
-    for closed in range(3):
+    for _ in range(3):
         assert database.fetch(ONE) == [(1,)]
-        wait_for(lambda closed=closed: proxy.closed > closed)
+        assert proxy.hang_up() == 1
     assert log.events == []
 
 
