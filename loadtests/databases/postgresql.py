@@ -75,6 +75,8 @@ class PostgreSql(SqlServer):
         """Send it to the server, and then to those of its processes that serve connections."""
         assert self.process is not None
         pid = self.process.pid
+        if number == signal.SIGSTOP:
+            super().signal(number)  # else it may start one more that is not on the list
         others = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
         for each in (pid, *map(int, others)):
             with suppress(ProcessLookupError):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 
@@ -16,11 +17,14 @@ class ServerProcess:
         raise NotImplementedError
 
     def signal(self, number: signal.Signals) -> None:
-        """Send the server a signal."""
+        """Send the server a signal; one that freezes or kills it has done so afterwards."""
         assert self.process is not None
         self.process.send_signal(number)
         if number == signal.SIGKILL:
             self.process.wait()
+        elif number == signal.SIGSTOP and self.is_up:
+            # Its threads go on answering until the one that takes the signal has had a processor.
+            os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     @property
     def is_up(self) -> bool:

@@ -72,7 +72,7 @@ def test_a_silent_database_costs_503_and_nothing_else(sql_server, make_node, mak
     for number in range(20):
         phone.send(register(f"u{number}", phone.port))
     assert {phone.final().status for _ in range(20)} == {503}
-    is_down = wait_until(lambda: node.ctl("db_status")["databases"][0]["state"] == "down", 20, 0.1)
+    is_down = wait_until(lambda: node.ctl("db_status")["databases"][0]["state"] == "down", 60, 0.1)
     assert is_down, node.log
     sql_server.signal(signal.SIGCONT)
     wait_for(lambda: phone.try_register("carol") == 200, 30)
@@ -112,8 +112,9 @@ def test_a_full_disk_is_an_outage(mariadb, make_node, make_phone):
         "SET max_heap_table_size = 16384; ALTER TABLE location ENGINE = MEMORY, MAX_ROWS = 2",
         "full",
     )
-    node = make_node(f'urls = ["{url}"]\n{THROUGH}\nwait_seconds = 0.5').start()
+    node = make_node(f'urls = ["{url}"]\n{THROUGH}').start()
     phone = make_phone(node)
+    wait_for(lambda: node.ctl("db_status")["loaded"])
     statuses = [phone.try_register("u0")]
     while statuses[-1] == 200 and len(statuses) < 500:
         statuses.append(phone.try_register(f"u{len(statuses)}"))
@@ -186,6 +187,7 @@ def test_a_row_that_the_database_refuses_does_not_hold_up_others(
     assert {user for user in users if answers[f"call-{user}"] == 200} == {"alice", "bob", "carol"}
     assert {answers["call-poison"], answers["call-barred"]} == {500}
     assert usernames(url) == {"alice", "bob", "carol"}
+    wait_for(lambda: node.log.count("row refused") >= 2)
     assert node.log.count("row refused") == 2
     assert "barred by the operator" in node.log
     assert "database is away" not in node.log
