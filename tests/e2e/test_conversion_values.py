@@ -164,6 +164,7 @@ def kamailio(tmp_path_factory) -> Iterator[tuple[Path, int, socket.socket]]:
                     break
                 except TimeoutError:
                     continue
+            phone.settimeout(20)
             yield file, port, phone
         finally:
             server.terminate()

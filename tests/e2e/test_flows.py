@@ -6,7 +6,8 @@ import socket
 import struct
 from collections.abc import Callable
 
-from loadtests.phones.phone import SDP, Phone, answered, hang_up
+from loadtests.phones.phone import PATIENCE_S, SDP, Phone, answered, hang_up
+from loadtests.phones.wire import Packet
 
 MakePhone = Callable[..., Phone]
 
@@ -164,10 +165,23 @@ def test_unregister_takes_the_binding_away(phone):
 STUN_COOKIE = 0x2112A442
 
 
-def answers_options(phone: Phone) -> None:
-    """A good request is answered: the server has dealt with all that came before it."""
+def answers_options(phone: Phone) -> list[bytes]:
+    """A good request is answered: the server has dealt with all that came before it.
+
+    What it has said to that, which was no SIP.
+    """
     phone.send(phone.request("OPTIONS"))
-    phone.expect(200, "OPTIONS")
+    said = []
+    while (data := phone.receive_raw(PATIENCE_S)) is not None and not data.startswith(b"SIP/"):
+        said.append(data)
+    assert data is not None
+    assert (Packet(data).status, Packet(data).method) == (200, "OPTIONS"), data
+    return said
+
+
+def all_said(phone: Phone) -> list[bytes]:
+    """The same, with what comes a moment later; by then the log has its lines as well."""
+    return [*answers_options(phone), *iter(lambda: phone.receive_raw(0.3), None)]
 
 
 def test_options_is_answered(phone):
@@ -187,9 +201,7 @@ def test_crlf_keepalives_leave_no_line_in_the_log(server, phone):
     for ping in (b"\r\n\r\n", b"\r\n", b"\0", b"\0\0\0\0", b" ", b"", b"\r\n\r\n\r\n\r\n"):
         for _ in range(20):
             alice.send(ping)
-    while (pong := alice.receive_raw(0.3)) is not None:
-        assert pong == b"\r\n", "RFC 5626 knows one answer to a keep-alive"
-    answers_options(alice)
+    assert set(all_said(alice)) <= {b"\r\n"}, "RFC 5626 knows one answer to a keep-alive"
     assert server.log == before
 
 
@@ -200,13 +212,11 @@ def test_stun_binding_is_answered_or_ignored(server, phone):
     transaction = bytes(range(12))
     for body in (b"", struct.pack("!HHI", 0x8022, 4, 0)):
         alice.send(struct.pack("!HHI", 1, len(body), STUN_COOKIE) + transaction + body)
-        if (answer := alice.receive_raw(0.3)) is None:
-            continue
+    for answer in all_said(alice):
         kind, length, cookie = struct.unpack_from("!HHI", answer)
         assert (kind, length, cookie) == (0x0101, len(answer) - 20, STUN_COOKIE)
         assert answer[8:20] == transaction
         assert mapped_address(answer) == alice.sock.getsockname()
-    answers_options(alice)
     assert server.log == before
 
 
@@ -228,6 +238,4 @@ def test_truncated_stun_is_survived(phone):
     alice = phone("alice")
     for length in range(21):
         alice.send((struct.pack("!HHI", 1, 0, STUN_COOKIE) + bytes(range(12)))[:length])
-    while alice.receive_raw(0.2) is not None:
-        pass
     answers_options(alice)

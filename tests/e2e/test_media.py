@@ -158,7 +158,7 @@ def test_phones_behind_different_nats_hear_each_other(homes, phones, engine):
     bob.command("accept")
     for phone in phones:
         phone.wait_event("CALL_ESTABLISHED")
-        assert wait_until(lambda p=phone: list(p.directory.glob("dump-*-dec.wav"))), phone.output
+        assert wait_until(lambda p=phone: [*p.directory.glob("dump-*-dec.wav")], 20), phone.output
     hear_each_other(phones)
     for holder in phones:  # after a hold baresip 1.0 records nothing more
         holder.command("hold")
@@ -567,7 +567,7 @@ def test_a_phone_that_encrypts_talks_to_one_that_does_not(between, tmp_path):
             callee.command("accept")
             for phone in phones:
                 phone.wait_event("CALL_ESTABLISHED")
-                assert wait_until(lambda p=phone: list(p.directory.glob("dump-*-dec.wav")))
+                assert wait_until(lambda p=phone: [*p.directory.glob("dump-*-dec.wav")], 20)
             hear_each_other(phones)
             caller.command("hangup")
             callee.wait_event("CALL_CLOSED")

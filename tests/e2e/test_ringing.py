@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+
 import pytest
 
-from loadtests.nodes.servers import Sipherd
+from loadtests.nodes.servers import Sipherd, wait_for
 from loadtests.phones.phone import PATIENCE_S, Phone
+from proxy.shm.arena import Arena
+from proxy.shm.location_table import LocationTable
 from tests.e2e.conftest import run_server
 from tests.e2e.test_waking import replace_workers
 
@@ -32,6 +36,14 @@ async def on_request(request: Request) -> None:
 '''
 
 
+def wait_until_kept(server: Sipherd) -> None:
+    """A request that rings is left for the next worker after a second."""
+    arena = Arena.join(str(server.runtime_dir / "waking.table"))
+    with closing(arena):
+        table = LocationTable.over(arena)
+        wait_for(lambda: table.count)
+
+
 def test_the_voicemail_comes_although_the_worker_has_died(tmp_path):
     (tmp_path / "policy.py").write_text(POLICY)
     settings = '[routing]\nscript = "policy.py"\n'
@@ -47,7 +59,9 @@ def test_the_voicemail_comes_although_the_worker_has_died(tmp_path):
                 asked = bob.expect(method="INVITE")
                 bob.respond(asked, 180, "Ringing")
                 caller.expect(180)
-                bob.expect_nothing(1.5)  # the request is kept after a second
+                bob.forget_the_rest()  # timer A, where this took long
+                wait_until_kept(server)
+                bob.expect_nothing()
                 replace_workers(server)
                 assert bob.receive_raw(PATIENCE_S) == asked.data  # a repetition to any phone
                 bob.respond(asked, 180, "Ringing")

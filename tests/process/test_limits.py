@@ -55,7 +55,7 @@ def test_a_flood_is_stopped_and_others_are_served(make_server):
         stopped = server.ctl("get_statistics", "flood_stopped")["sipherd:flood_stopped"]
         assert 0 < stopped <= 300  # how many depends on where a unit of time began
         assert server.ctl("get_statistics", "flood_bans") == {"sipherd:flood_bans": 1}
-        assert server.log.count("source banned") == 1
+        assert wait_for(lambda: server.log.count("source banned")) == 1
         assert "source=127.0.0.2 rate=" in server.log
         # the ban ends, and again it does when an operator says so
         wait_for(lambda: server.ctl("pike_list") == {"IPs": []})

@@ -21,13 +21,13 @@ async def on_request(request):
     user = request.uri.user.decode()
     url = f"http://127.0.0.1:WEB/{user}"
     if user == "told":
-        answer = await request.http_post(url, b'{"a": 1}')
+        answer = await request.http_post(url, b'{"a": 1}', timeout=10)
     elif user == "nowhere":
-        answer = await request.http_get("http://127.0.0.1:1/")
+        answer = await request.http_get("http://127.0.0.1:1/", timeout=10)
     elif user == "nonsense":
-        answer = await request.http_get("http://[::1/", timeout=3)
+        answer = await request.http_get("http://[::1/", timeout=10)
     else:
-        answer = await request.http_get(url, timeout=0.5)
+        answer = await request.http_get(url, timeout=0.5 if user == "slow" else 10)
     name = answer.json({}).get("name", "")
     request.reply(200, f"{answer.status} {answer.failure or name}")
 """
@@ -40,7 +40,7 @@ class Web(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         if self.path == "/slow":
-            self.hold.wait(5)
+            self.hold.wait()
         if self.path == "/moved":
             self.send_response(302)
             self.send_header("Location", "/moved")

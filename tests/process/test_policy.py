@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import itertools
+import signal
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
@@ -27,16 +28,21 @@ def test_a_policy_that_loops_costs_one_worker(make_server: Make) -> None:
     before = server.workers()
     with ExitStack() as stack:
         phones = [stack.enter_context(Asker(server)) for _ in range(8)]
+        server.signal(signal.SIGSTOP)  # it finds nobody out, however long the others take
         phones[0].question("maze", "lost")
         wait_for(lambda: busy(server))
         # What the kernel gives to the lost worker, or belongs to it, has to wait for the next.
-        served = itertools.count(1)
         for number in range(40):
-            if answered_now(phones[number % 8], str(number)) and next(served) == 5:
-                break
-        else:
-            pytest.fail("who is not lost does not serve")
+            phones[number % 8].question("known", str(number))
+        served: list[bytes] = []
+
+        def others_serve() -> bool:
+            served.extend(filter(None, (phone.receive_raw(0) for phone in phones)))
+            return len(served) >= 5
+
+        wait_for(others_serve)
         assert "process hangs" not in server.log
+        server.signal(signal.SIGCONT)
         wait_for(lambda: "process hangs" in server.log)
         wait_for(lambda: set(server.workers()) != set(before))
         (gone,) = set(before) - set(server.workers())
@@ -64,17 +70,11 @@ def busy(server: Server) -> bool:
     return bool(server.ctl("get_statistics", "rcv_requests")["core:rcv_requests"])
 
 
-def answered_now(phone: Asker, call_id: str) -> bool:
-    phone.question("known", call_id)
-    return phone.is_answered(call_id, 0.05)
-
-
 LABOURS = """
 async def on_request(request):
     if request.uri.user == b"labour":
-        import time
-        until = time.monotonic() + 1.6
-        while time.monotonic() < until:
+        import os
+        while not os.path.exists("ENOUGH"):
             pass
     if request.uri.user == b"hoard":
         kept = []
@@ -84,15 +84,16 @@ async def on_request(request):
 """
 
 
-def test_a_policy_that_computes_for_long_is_shown(make_server: Make) -> None:
+def test_a_policy_that_computes_for_long_is_shown(make_server: Make, tmp_path: Path) -> None:
     settings = SETTINGS.replace("hang_seconds = 10", "hang_seconds = 30\nslow_seconds = 0.5")
-    server = make_server(settings, "sip", LABOURS).start()
+    enough = tmp_path / "enough"
+    server = make_server(settings, "sip", LABOURS.replace("ENOUGH", str(enough))).start()
     before = server.workers()
     with Asker(server) as phone:
         phone.question("labour", "1")
+        wait_for(lambda: "process is slow" in server.log and "in on_request" in server.log)
+        enough.touch()
         assert phone.is_answered("1", PATIENCE_S)
-    assert "process is slow" in server.log
-    assert "in on_request" in server.log
     assert server.workers() == before
     assert server.ctl("get_statistics", "slow_turns") == {"sipherd:slow_turns": 1}
 
@@ -108,7 +109,7 @@ def test_a_policy_that_hoards_memory_costs_its_call(make_server: Make) -> None:
         phone.question("known", "2")
         assert phone.is_answered("2", PATIENCE_S)
     assert server.ctl("get_statistics", "policy_errors") == {"sipherd:policy_errors": 3}
-    assert "MemoryError" in server.log
+    wait_for(lambda: "MemoryError" in server.log)
     assert server.workers() == before
 
 

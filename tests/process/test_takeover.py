@@ -15,7 +15,7 @@ import pytest
 
 from loadtests.phones.phone import Phone, answered
 from loadtests.phones.wire import Packet
-from tests.process.cluster_harness import Pair, both
+from tests.process.cluster_harness import Pair, both, statistic
 from tests.process.process_harness import PATIENCE_S, Make, Server, wait_for
 
 pytestmark = pytest.mark.compiled
@@ -151,7 +151,7 @@ def test_the_tag_follows_an_address_of_this_machine(make_server):
         wait_for(lambda: acts(server))
         subprocess.run(["ip", "address", "del", *address], check=True)
         wait_for(lambda: not acts(server))
-        assert "address left" in server.log
+        wait_for(lambda: "address left" in server.log)
         subprocess.run(["ip", "address", "add", *address], check=True)
         wait_for(lambda: acts(server))
     finally:
@@ -205,7 +205,9 @@ def test_a_phone_that_rings_is_given_up_by_the_node_that_takes_over(make_server,
     asked = ends.callee.expect(method="INVITE")
     ends.callee.respond(asked, 180, "Ringing")
     ends.caller.expect(180)
-    ends.callee.expect_nothing(1.5)  # the request is kept after a second
+    ends.callee.forget_the_rest()  # timer A, where this took long
+    wait_for(lambda: statistic(other, "records_applied"))  # the request is kept after a second
+    ends.callee.expect_nothing()
     os.kill(one.pid, signal.SIGKILL)
     other.ctl("clusterer_shtag_set_active", tag="vip/1")
     here = ("127.0.0.1", other.port)

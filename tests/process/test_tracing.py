@@ -111,7 +111,7 @@ def test_one_phone_is_traced_until_its_asker_hangs_up(make_server: Make, tmp_pat
             copies = panel.until("SIP/2.0 200 OK", 9)
         assert traced.ladder(copies, "INVITE") == 2 * CALL
     wait_for(lambda: ctl("trace")["trace destinations"] == [])
-    assert "it has hung up" in traced.server.log
+    wait_for(lambda: "it has hung up" in traced.server.log)
 
 
 def test_nobody_waits_for_a_collector_that_is_away(make_server: Make, tmp_path: Path) -> None:

@@ -294,6 +294,7 @@ def test_who_guesses_is_banned(url: str, make_node: MakeNode, line: Line) -> Non
     intruder = line(node, "alice")
     assert [intruder.guess(f"guess-{number}", number) for number in range(20)] == [401] * 20
     assert node.ctl("pike_list") == {"IPs": ["127.0.0.1"]}
+    wait_for(lambda: "source banned" in node.log)
     assert 'source banned source=127.0.0.1 reason="wrong passwords" seconds=120' in node.log
     assert node.ctl("pike_rm", "127.0.0.1") == "OK"
     assert intruder.guess(PASSWORD, 0) == 200

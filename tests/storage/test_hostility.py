@@ -22,6 +22,7 @@ from workers.control.client import ask
 from workers.storage.setup import create, upgrade
 
 THROUGH = 'mode = "single-instance-sql-write-through"\nwait_seconds = 0.3'
+PATIENT = THROUGH.replace("0.3", "15")  # where the first answer has to be a 200
 
 
 @pytest.fixture
@@ -59,7 +60,7 @@ def test_a_table_that_does_not_fit_is_an_outage(url, sql, rows, damage, make_nod
 def test_without_the_table_of_calls_phones_are_written(
     url, sql, rows, make_node, make_phone, sides
 ):
-    node = make_node(f'urls = ["{url}"]\n{THROUGH}', SETTINGS.format(mode="realtime", more=""))
+    node = make_node(f'urls = ["{url}"]\n{PATIENT}', SETTINGS.format(mode="realtime", more=""))
     (node.folder / "policy.py").write_text(POLICY)
     node.start()
     one, other = sides(node)
@@ -113,7 +114,7 @@ def usernames(path: Path) -> set[object]:
 
 def test_two_servers_on_one_table(url, rows, make_node, make_phone):
     """Neither replaces nor deletes what only the other knows."""
-    nodes = [make_node(f'urls = ["{url}"]\n{THROUGH}').start() for _ in range(2)]
+    nodes = [make_node(f'urls = ["{url}"]\n{PATIENT}').start() for _ in range(2)]
     phones = [make_phone(node) for node in nodes]
     for number in range(20):
         for name, phone in zip("ab", phones, strict=True):
@@ -146,7 +147,7 @@ def test_rows_of_any_type(tmp_path, make_node, make_phone):
             database.execute(f"INSERT INTO {table} VALUES ({marks})", mixed)
     database.commit()
     calls_too = SETTINGS.format(mode="realtime", more="")
-    node = make_node(f'urls = ["sqlite:///{path}"]\n{THROUGH}', calls_too)
+    node = make_node(f'urls = ["sqlite:///{path}"]\n{PATIENT}', calls_too)
     (node.folder / "policy.py").write_text(POLICY)
     node.start()
     wait_for(lambda: node.ctl("db_status")["loaded"])

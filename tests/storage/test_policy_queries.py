@@ -43,7 +43,8 @@ async def on_request(request):
         return
     kind, _, prefix = request.uri.user.decode().partition(".")
     values = {"prefix": prefix} if kind == "gateway" else {}
-    answer = await request.sql_query(QUERIES[kind], timeout=0.5, **values)
+    seconds = 0.5 if kind == "slow" else 3
+    answer = await request.sql_query(QUERIES[kind], timeout=seconds, **values)
     what = [value.decode() if value else "NULL" for value in answer.first.values()]
     request.reply(200, answer.failure or f"{len(answer.rows)} {' '.join(what)}")
 """
@@ -96,7 +97,7 @@ def test_policies_read_a_database(url, engine, make_node, make_phone):
     with engine.begin() as connection:
         connection.execute(text("INSERT INTO routes VALUES ('one more', NULL, 0)"))
     assert reason(phone, "many") == "the answer is too large"
-    assert "query refused" in node.log
+    wait_for(lambda: "query refused" in node.log)
     assert node.count("sipherd:sql_query_failures") == 3
 
 
@@ -152,7 +153,7 @@ CHANGES = {
 
 async def on_request(request):
     kind, _, prefix = request.uri.user.decode().partition(".")
-    change = request.sql_execute(CHANGES[kind], prefix=prefix, gateway="it's", cost=197)
+    change = request.sql_execute(CHANGES[kind], prefix=prefix, gateway="it's", cost=197, timeout=3)
     answer = await change
     request.reply(200, answer.failure or f"{answer.count} {answer.ok}")
 """
