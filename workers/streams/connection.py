@@ -163,6 +163,9 @@ class Connection(Timed):
         """Free what has come and was to go: timers remember a closed connection for a while."""
         self.framer = Framer()
         self.came = self.output = self.unsent = b""
+        self.frames = self.upgrade = None
+        self.tls = None
+        self.more = None
 
     def has_output(self) -> bool:
         """Whether there is anything to write."""

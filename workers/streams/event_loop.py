@@ -289,9 +289,9 @@ class StreamLoop(OpenConnections):
         answer = refusal(rest, fault, connection.source) if b"\r\n\r\n" in rest else None
         if answer:
             connection.queue(answer)
-        self.write(connection, self.taken(connection))
         if connection.frames is None or connection.frames.fault != NORMAL:
             self.counters.add(ids.STREAMS_UNREADABLE, 1)
+        self.write(connection, self.taken(connection))
         self.close(connection, fault.reason)
 
     # -- out -----------------------------------------------------------------------------------

@@ -459,6 +459,6 @@ def test_half_a_record_gives_a_message_no_more_time(settings: TlsSettings) -> No
         for piece in (phone.encrypted(REQUEST[:20]), phone.encrypted(REQUEST[20:30])[:9]):
             below.sendall(piece)
             server.turns(2)
-        assert server.loop.connections
+        (connection,) = server.loop.connections.values()
         server.loop.timers.fire_due(server.loop.now + 4.5)
-        assert not server.loop.connections
+        assert (server.loop.connections, connection.tls) == ({}, None), "nor is it kept"

@@ -92,10 +92,12 @@ def test_who_does_not_end_a_frame_hears_that_we_go_away() -> None:
         for each in (slow, gone):
             each.sendall(b"\x81\x85\0\0\0\0he")
         server.turns(2)
+        connections = [*server.loop.connections.values()]
         gone.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         gone.close()
         server.loop.timers.fire_due(server.loop.now + 4.5)
         assert (slow.recv(99), server.loop.connections) == (b"\x88\x02\x03\xe9", {})
+        assert [each.unfinished() for each in connections] == [0, 0], "timers remember them"
         slow.close()
 
 
