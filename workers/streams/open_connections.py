@@ -21,7 +21,7 @@ from proxy.sip.scanner import call_id_hash
 from proxy.streams.admission import Admission
 from proxy.streams.repetition import LAST_S, Repetition
 from proxy.transaction.timers import Timers
-from workers.streams.connection import CLOSED, CONNECTING, Connection, Owner
+from workers.streams.connection import CLOSED, CONNECTING, OPEN, Connection, Owner
 from workers.streams.socket_calls import transmit
 
 if not cython.compiled:
@@ -257,7 +257,7 @@ class OpenConnections(Owner):
         """It is over."""
         if connection.state == CLOSED:
             return
-        if connection.called is not None and connection.asked_at and connection in self.greeting:
+        if connection.called is not None and connection.asked_at and connection.state != OPEN:
             self.tell_failure(connection.called, why)
         else:
             self.log.debug("connection closed", source=connection.source.hostport, why=why)

@@ -214,15 +214,19 @@ def test_a_call_that_cannot_even_begin_is_told_once_for_each_reason() -> None:
         assert families[-2:] == [socket.AF_INET, socket.AF_INET6]
 
 
-def test_who_does_not_take_our_call_is_given_up_after_four_seconds() -> None:
-    with harness() as server, socket.socket() as deaf:
+@pytest.mark.parametrize("handshakes", [1, 9])
+def test_who_does_not_take_our_call_is_given_up_after_four_seconds(handshakes, monkeypatch) -> None:
+    """The operator hears of it, also where it has had to make room for others."""
+    with harness(handshakes=handshakes) as server, socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
         deaf.listen(0)
         to = address_by(address_of(b"127.0.0.1", deaf.getsockname()[1]), TCP)
         with socket.create_connection(deaf.getsockname()):  # for more there is no room
             server.send(to, REQUEST % (1, 1))
-            server.turns()
+            server.turns(1)
             began, left = server.loop.now, []
+            monkeypatch.setattr(time, "monotonic", lambda: began + 1)
+            server.turns(1)
             for seconds in (3.5, 4.5):
                 server.loop.timers.fire_due(began + seconds)
                 left.append((len(server.loop.connections), len(server.workers.unsent)))
