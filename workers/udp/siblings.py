@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 from proxy.dialog.hidden import with_parameters
 from proxy.dialog.layout import AT_INVITE_CSEQ, AT_NODE, AT_OWNER
 from proxy.dialog.states import DialogState
-from proxy.errors import BadMessage
+from proxy.errors import SipherdError
 from proxy.limits.counters import INBOX_FULL
 from proxy.routing.hiding.between import party_of
 from proxy.routing.hiding.requests import uncovered
@@ -124,17 +124,17 @@ class Siblings:
 
     def whose(self, request: bytes) -> int:
         """Which node a request goes to; 0: any may take it; UNTOLD: we shall hear of its call."""
-        node = self.creator_of(request) if request.startswith(SET_UP) else 0
-        if node == 0 and self.worker.hides and self.is_unheard(request):
-            return UNTOLD
+        try:
+            node = self.creator_of(request) if request.startswith(SET_UP) else 0
+            if node == 0 and self.worker.hides and self.is_unheard(request):
+                return UNTOLD
+        except SipherdError:  # the core says what is wrong; here it would end the worker
+            node = 0
         return node or asked_by(request)
 
     def is_unheard(self, request: bytes) -> bool:
         """Whether only the record of a hidden call says where this goes, which is not here yet."""
-        try:
-            message = parse(request)
-        except BadMessage:
-            return False
+        message = parse(request)
         if not message.to_tag:
             return False
         names_us = SIDE in with_parameters(message.request_uri) or party_of(
@@ -147,10 +147,7 @@ class Siblings:
         tracker = self.worker.dialogs
         if tracker is None:
             return 0
-        try:
-            message = parse(request)
-        except BadMessage:
-            return 0
+        message = parse(request)
         found = tracker.of_invite(message, message.branch)
         if found is None:
             found = tracker.find(message)

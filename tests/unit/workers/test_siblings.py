@@ -202,6 +202,8 @@ def test_what_is_within_a_hidden_call_waits_for_the_news_of_that(tmp_path, polic
     assert node.gets(alice.register()) == node.gets(b"BYE sip:a SIP/2.0\r\n\r\n") == 0
     shown = request.replace(request.split()[1], b"sip:bob@192.0.2.9").replace(b"tag=", b"tag=x")
     assert node.gets(shown) == 0, "this call is not hidden"
+    broken = request.replace(request.split()[1], b"sip:192.0.2.100;=;th=2")
+    assert node.gets(broken) == 0, "it is refused here, and the worker lives on"
     assert store.remove(key, store.read(key)[1])
     node.world.worker.hides = False
     assert node.gets(request) == 0, "who hides no calls hears of none"
