@@ -24,8 +24,8 @@ from proxy.sip.header_ids import AUTHORIZATION, PROXY_AUTHORIZATION
 from proxy.sip.message import parse
 from tests.scenarios import policies
 from tests.scenarios.world import World, address
-from workers.convert import command, stage
-from workers.convert.comparison import _example, _old, _plan, _tell, compare
+from workers.convert import command, comparison, stage
+from workers.convert.comparison import _example, _old, _plan, _run, _tell, compare
 from workers.convert.conversion import convert
 from workers.convert.preprocessor import Preprocessor
 from workers.convert.scenes import BOB, NAMES, PORT, Datagram, Phones, first_line, invites, scenes
@@ -158,14 +158,16 @@ def test_the_old_server_gets_no_database_listener_or_engine_of_the_script(tmp_pa
 #!substdef "!GONE!moon!g"
 listen=tcp:127.0.0.9:5080
 loadmodule "db_mysql.so"
-# db_postgres.so db_sqlite.so
+# db_postgres.so db_sqlite.so db_unixodbc.so
 loadmodule "tls.so"
 loadmodule "tls_mgm.so"
 loadmodule "GONE.so"
 modparam("moon", "phase", 1)
+  loadmodule "sun/sun.so"
+  modparam( "sun", "spots", 1)
 loadmodule "sl.so" # honeymoon
 # modparam("usrloc", "db_url", "postgres://a:b@127.0.0.9/c")
-# modparam("rtpengine", "rtpengine_sock", "udp:127.0.0.9:2223")
+# modparam("rtpengine", "rtpengine_sock", "udp:localhost:2223")
 # t_relay("udp:127.0.0.9:5060")
 """
     script.write_text(head + "request_route { exit; }\n")
@@ -175,7 +177,7 @@ loadmodule "sl.so" # honeymoon
     assert [*filter(None, Path(words[2]).read_text().split("\n"))] == [
         f'#!define DB "text://{tmp_path}/tables"',
         *("listen=udp:127.0.0.1:5070", "children=1", "log_stderror=yes", 'loadmodule "db_text.so"'),
-        *("# db_text.so db_text.so", 'loadmodule "sl.so" # honeymoon'),
+        *("# db_text.so db_text.so db_text.so", 'loadmodule "sl.so" # honeymoon'),
         f'# modparam("usrloc", "db_url", "text://{tmp_path}/tables")',
         '# modparam("rtpengine", "rtpengine_sock", "udp:127.0.0.1:9")',
         *('# t_relay("udp:127.0.0.9:5060")', "request_route { exit; }"),
@@ -188,7 +190,7 @@ loadmodule "sl.so" # honeymoon
     ]
     script.write_text(head + "request_route { moon_is_full(); }\n")
     (tmp_path / "again").mkdir()
-    with pytest.raises(SipherdError, match=r"take script\.cfg:14: .*; it has no module moon here$"):
+    with pytest.raises(SipherdError, match=r"script\.cfg:16: .*; it has no module moon, sun here$"):
         _old(tmp_path / "again", Preprocessor(script, {}), plan, "kamailio")
 
 
@@ -261,9 +263,10 @@ def test_a_phone_answers_a_registrar_and_acknowledges_any_refusal(tmp_path):
 
     server = Server(World(tmp_path, policy=policy))
     phones = Phones(server, "example.com")
-    phones.play("a call", phones.request("INVITE", "sip:bob@example.com"))
-    assert phones.told == [("a call", ["alice < 300 Multiple Choices"])]
-    assert [each.split()[1] for each in server.written] == ["INVITE", "ACK", "INVITE", "ACK"]
+    phones.play("a call", phones.request("INVITE", "sip:alice@example.com", BOB), BOB)
+    assert phones.told == [("a call", ["bob < 300 Multiple Choices"])]
+    assert [each.split()[:2] for each in server.written] == [[BOB, "INVITE"], [BOB, "ACK"]] * 2
+    assert 'username="bob"' in server.written[2]
 
 
 def test_one_phone_of_a_forked_call_answers_and_a_refused_bye_is_not_answered(tmp_path):
@@ -288,6 +291,10 @@ def test_a_request_within_a_call_takes_the_route_backwards_to_the_contact(tmp_pa
     assert re.findall(r"(?m)^(?:BYE|Route:) (\S+)", server.written[0]) == [
         *(f"sip:bob@{BOB}:5060", "<sip:127.0.0.7>", "<sip:127.0.0.8>")
     ]
+    phones.note("to 100", [Datagram("127.0.0.7", 5070, bye.replace(b"sip:a ", b"sip:100 "))])
+    assert phones.told[-1].lines == ["127.0.0.7:5070 < BYE sip:100"]
+    phones.answer("", parse(bye.replace(b"8>, ", b"8>\r\nRecord-Route: ")), "200 OK")
+    assert re.findall(r"Record-Route: <sip:(.*)>", server.written[-1]) == ["127.0.0.8", "127.0.0.7"]
     assert first_line(up) == "200 \ufffd"
     assert not any(invites([Datagram(BOB, PORT, bye)]))
 
@@ -298,15 +305,42 @@ def test_keep_alives_are_no_messages(tmp_path):
     assert not is_message(b"\r\n\r\n")
 
 
+def install(folder: Path, monkeypatch: pytest.MonkeyPatch, setpriv: str) -> None:
+    """An old server, and a program in place of the network of its own."""
+    for name, text in {"opensips": "", "unshare": "", "setpriv": setpriv}.items():
+        (folder / name).write_text(f"#!/bin/sh\n{text}\n")
+        (folder / name).chmod(0o755)
+    monkeypatch.setenv("PATH", f"{folder}:{os.environ['PATH']}")
+
+
+@pytest.mark.parametrize(
+    ("stage", "seconds", "said"),
+    [
+        ("printf '%0600d: no network\\n' 0 >&2; exit 1", 60, "has failed: 0{488}: no network"),
+        ("exec sleep 600", 0, "has not ended within 0 s"),
+    ],
+)
+def test_a_comparison_that_fails_or_hangs_says_so(tmp_path, monkeypatch, stage, seconds, said):
+    install(tmp_path, monkeypatch, stage)
+    monkeypatch.setattr(comparison, "SECONDS", seconds)
+    monkeypatch.setattr(comparison, "_new", lambda *_: [])
+    (tmp_path / "x.cfg").write_text("route { exit; }\n")
+    with pytest.raises(SipherdError, match=f"^the comparison {said}$"):
+        compare(tmp_path / "x.cfg", {}, "opensips")
+
+
+def test_our_side_says_why_it_cannot_be_set_up():
+    with pytest.raises(SipherdError, match=r"^no room$"):
+        _run(["sh", "-c", "cat >&2; exit 1"], "no room\n")
+    with pytest.raises(SipherdError, match=r"^create has failed$"):
+        _run(["false", "db", "create", "-c", "sipherd.toml"])
+
+
 def test_our_side_has_the_users_alone_and_a_difference_is_status_1(tmp_path, monkeypatch, capsys):
     """In place of the network of its own stands a program that keeps what it was given."""
     told = json.dumps({"opensips": [["a call", ["x"]]], "sipherd": [["a call", []]]})
     keeps = f'for last; do :; done; cd "${{last%/*}}"; echo "$@" > words; cp -r . {tmp_path}/kept'
-    programs = {"opensips": "", "unshare": "", "setpriv": f"{keeps}; echo '{told}' > told.json"}
-    for name, text in programs.items():
-        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
-        (tmp_path / name).chmod(0o755)
-    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    install(tmp_path, monkeypatch, f"{keeps}; echo '{told}' > told.json")
     (tmp_path / "x.cfg").write_text("""\
 socket=udp:127.0.0.9:5070
 socket=tcp:127.0.0.9:5070
@@ -352,10 +386,11 @@ def server(monkeypatch):
         yield made
 
 
-def test_the_stage_tells_each_message_once_with_its_receiver(server):
+def test_the_stage_tells_each_message_once_with_its_receiver(server, monkeypatch):
     here, eve, gateway = ((f"127.77.0.{n}", stage.PORT) for n in (1, 9, 50))
     with closing(stage.World(here, [here, gateway])) as world:
-        one, two = (Phones(world, "a").request("OPTIONS", f"sip:{n}@a").data for n in (1, 2))
+        one = Phones(world, "a").request("OPTIONS", "sip:1@a").data
+        two = one.replace(b"Length: 0", b"Length: 60000") + b"x" * 60_000
         world.send(stage.EVE, one)
         assert server.recvfrom(999) == (one, eve)
         for data, to in ((b"\r\n\r\n", eve), (one, eve), (one, eve), (two, gateway)):
@@ -363,21 +398,24 @@ def test_the_stage_tells_each_message_once_with_its_receiver(server):
         assert sorted(world.received()) == [(*gateway, two), (*eve, one)]
         server.sendto(two, gateway)
         assert world.received() == []
+        monkeypatch.setattr(stage, "LONGEST_S", -1)  # a step ends, however much still comes
+        server.sendto(one.replace(b"sip:1@", b"sip:3@"), eve)
+        assert world.received() == []
 
 
 @pytest.mark.parametrize("answers", [False, True])
 def test_a_server_is_ended_after_the_scenes_or_says_why_not(server, tmp_path, monkeypatch, answers):
     """It is up once anything comes from it; the scenes themselves need their own network."""
-    plan = {"host": "127.77.0.1", "port": stage.PORT, "places": [], "domain": "a"}
-    plan |= {"numbers": ["1"], "methods": ["INFO"]}
-    monkeypatch.setattr(stage, "scenes", lambda phones, *asked: [phones.domain, *asked])
+    plan = {"host": "127.77.0.1", "port": stage.PORT, "places": [["127.77.0.50", stage.PORT]]}
+    plan |= {"domain": "a", "numbers": ["1"], "methods": ["INFO"]}
+    monkeypatch.setattr(stage, "scenes", lambda p, *asked: [p.domain, *asked, len(p.network.seen)])
     said = Phones(Server(World(tmp_path)), "a").request("OPTIONS", "sip:a").data
     (tmp_path / "said").write_bytes(said)
     up = "echo $$ > pid; sleep 600 & echo $! > child"
-    up += f"; cat said > /dev/udp/{stage.EVE}/{stage.PORT}; exec sleep 600"
+    up += f"; cat said > /dev/udp/127.77.0.50/{stage.PORT}; exec sleep 600"
     words = ["bash", "-c", up if answers else "echo a; echo b >&2"]
     told = stage.play(plan, words, tmp_path / "log")
-    assert told == (["a", ["1"], ["INFO"]] if answers else "a / b")
+    assert told == (["a", ["1"], ["INFO"], 1] if answers else "a / b")
     assert not (answers and Path("/proc", (tmp_path / "pid").read_text().strip()).exists())
     stage.World(server.getsockname(), []).close()  # the ports are free again
     if answers:

@@ -7,7 +7,7 @@ from workers.convert import rehearsal
 
 
 def test_each_set_that_a_policy_names_gets_a_gateway():
-    policy = 'relay_to("load_balancer:a-1.b"); relay_to(b"dispatcher:2")'
+    policy = 'relay_to("load_balancer:a-1.b"); relay_to(b"dispatcher:2", "dispatcher:2")'
     assert rehearsal.gateways_in(policy, {"gateways": {"dispatcher": {"keep_uri": True}}}) == {
         "dispatcher:2": {"members": {"gateway-0": {"uri": "sip:192.0.2.50"}}, "keep_uri": True},
         "load_balancer:a-1.b": {"members": {"gateway-1": {"uri": "sip:192.0.2.51"}}},
