@@ -18,6 +18,7 @@ from workers.convert.reading import Line, read
 from workers.convert.report import CARRIED, DECIDE, IDLE, Account
 from workers.convert.scope import DIALOG_FLAG
 from workers.convert.words import CALLS, COMFORT, RECORDS, SAFETY, SET, Word, words
+from workers.settings.database_url import LOGIN
 from workers.settings.gateways import checked_uri
 from workers.settings.sections import Config
 
@@ -328,7 +329,7 @@ DATABASES: Final = words("mysql mariadb postgres postgresql sqlite redis rediss"
 def _place_of(url: str) -> str:
     """Host and name of a database; empty if there are none."""
     try:
-        parts = urlsplit(url)
+        parts = urlsplit(LOGIN.sub("://", url, count=1))  # a password may have / ? # in it
         return parts.path if parts.scheme == "sqlite" else f"{parts.hostname or ''}{parts.path}"
     except ValueError:
         return ""
