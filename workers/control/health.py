@@ -38,6 +38,8 @@ LOOK_S: Final = 0.02
 PATIENCE_S: Final = 1.0
 WATCH_S: Final = 0.05  # between two looks of who waits for a change
 STARTS: Final = "the server starts"
+RUNNABLE: Final = b"R"  # states of a process, as in proc(5)
+STOPPED: Final = b"T"
 
 
 class HealthStatus(enum.IntEnum):
@@ -127,6 +129,32 @@ def _look_once(folder: Path) -> Health:
 
 
 def is_frozen(folder: Path) -> bool:
+    """Whether the server in `folder` stands still, with the supervisor that would mend that.
+
+    Silence alone says nothing: workers may just have died, or be at a slow policy, and on a busy
+    machine all wait for a processor.
+    """
+    try:
+        pages = _pages_in(folder)
+    except (ShmError, OSError):
+        return False
+    now_ms, supervisor = monotonic_ms(), pages.slots.row(0)
+    if not _frozen_ms(pages, now_ms):
+        return False
+    state = _state_of(supervisor.pid)
+    is_alone = _has_beaten(supervisor) and now_ms - supervisor.heartbeat >= ALONE_MS
+    return state == STOPPED or (is_alone and state != RUNNABLE)
+
+
+def _state_of(pid: int) -> bytes:
+    """The kernel's letter for a process; empty where we cannot see it."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2][:1]
+    except OSError:
+        return b""
+
+
+def is_silent(folder: Path) -> bool:
     """Whether no worker of the server in `folder` gives a sign of life."""
     try:
         return _frozen_ms(_pages_in(folder), monotonic_ms()) > 0
@@ -193,8 +221,8 @@ def _frozen_ms(pages: Pages, now_ms: int) -> int:
     """
     workers_ms = min(_silences(pages, now_ms).values(), default=0)
     supervisor = pages.slots.row(0)
-    is_silent = _has_beaten(supervisor) and now_ms - supervisor.heartbeat >= SILENT_MS
-    return workers_ms if workers_ms >= (SILENT_MS if is_silent else FROZEN_MS) else 0
+    is_quiet = _has_beaten(supervisor) and now_ms - supervisor.heartbeat >= SILENT_MS
+    return workers_ms if workers_ms >= (SILENT_MS if is_quiet else FROZEN_MS) else 0
 
 
 def _silences(pages: Pages, now_ms: int) -> dict[int, int]:

@@ -1,0 +1,39 @@
+"""When a command gives up a server that does not answer."""
+
+import os
+import signal
+import subprocess
+
+from proxy.shm.worker_table import WorkerCommand, WorkerPhase
+from workers.control import health
+from workers.control.health import FIRST_WORKER_ROW, pages_of
+
+NOW = 5_000_000  # monotonic milliseconds
+NOBODY = 1 << 23  # no process has such a number
+
+
+def test_a_server_is_not_frozen_while_its_supervisor_lives(child, monkeypatch):
+    """Its workers may be dead, or at a slow policy, and it may wait for a processor or a disk."""
+
+    def is_frozen(pid: int, silent_ms: int, workers_ms: int = 60_000) -> bool:
+        pages.slots.claim(0, pid, "supervisor", 1_001)
+        pages.slots.beat(0, NOW - silent_ms)
+        for place in (0, 1):
+            pages.slots.beat(FIRST_WORKER_ROW + place, NOW - workers_ms)
+        return health.is_frozen(child.config.node.runtime_dir)
+
+    pages = pages_of(child.tables)
+    for place in (0, 1):
+        pages.places.enter(place, 1, WorkerCommand.SERVE)
+        pages.places.reach(place, WorkerPhase.SERVING)
+        pages.slots.claim(FIRST_WORKER_ROW + place, NOBODY, "udp worker", 1_001)
+    monkeypatch.setattr(health, "monotonic_ms", lambda: NOW)
+    assert not is_frozen(os.getpid(), 60_000)  # which runs
+    assert [is_frozen(NOBODY, each) for each in (0, 9_999, 10_000)] == [False, False, True]
+    with subprocess.Popen(["sleep", "60"]) as stopped:
+        try:
+            stopped.send_signal(signal.SIGSTOP)
+            os.waitpid(stopped.pid, os.WUNTRACED)
+            assert [is_frozen(stopped.pid, 700, each) for each in (699, 700)] == [False, True]
+        finally:
+            stopped.kill()
