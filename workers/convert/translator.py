@@ -185,7 +185,9 @@ class Translator(Scope):
             after=self.returning,
             asked=self.asked.get(key, ""),
             is_short=is_short(nodes),
-            is_of_use=bool(lines) or (moves and key.startswith("branch_route[")),
+            is_of_use=bool(lines)
+            or asks_with_effect(nodes)
+            or (moves and key.startswith("branch_route[")),
             moves=moves,
             initial=self.function.initial,
             parameters=self.function.parameters,
