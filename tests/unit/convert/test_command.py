@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import symtable
+import tomllib
+from pathlib import Path
 
 import pytest
 
 from proxy.errors import SipherdError
 from tests.unit.convert.test_conversion import ROUTE, body, made_of
-from workers.convert import command, preprocessor, rehearsal
+from workers.convert import command, preprocessor, reading, rehearsal
 from workers.convert.code import BOOL, COMPARED, Code, both, either, opposite, quoted, raw, split
 from workers.convert.layout import Fork, Line, Writer, wrapped
 from workers.convert.policy import HELPERS, IMPORTS
 from workers.convert.reading import MOST_BYTES
 from workers.convert.scope import TAKEN
+from workers.convert.settings import toml_of
 
 
 def test_what_has_come_of_it_is_printed(tmp_path, capsys):
@@ -57,9 +60,11 @@ def test_nothing_is_written_over(tmp_path):
 
 def test_names_may_have_values(tmp_path):
     text = ROUTE.format('$rd = "PLACE";\n$rU = NAME;\nt_relay();')
-    (tmp_path / "x.cfg").write_text('#!substdef "!PLACE!10.0.0.1!g"\n#!define NAME "c"\n' + text)
+    head = 'alias=a.example\n#!substdef "!PLACE!10.0.0.1!g"\n#!define NAME "c"\n'
+    (tmp_path / "x.cfg").write_text(head + text)
     command.run(tmp_path / "x.cfg", tmp_path / "new", ["PLACE=10.0.0.2", "NAME='a=b'"])
     assert 'change_uri(host="10.0.0.2", user="a=b"' in (tmp_path / "new/routing.py").read_text()
+    assert "@a.example" in (tmp_path / "new/test_routing.py").read_text()
 
 
 @pytest.mark.parametrize(
@@ -71,8 +76,8 @@ def test_names_may_have_values(tmp_path):
             "x.cfg has no main route: name the file that includes it",
         ),
         (
-            'loadmodule "app_python3.so"\n',
-            'x.cfg:1: the routes are a program of their own: loadmodule "app_python3.so". '
+            '# a page\f\n  loadmodule "app_python3.so" \n',
+            'x.cfg:2: the routes are a program of their own: loadmodule "app_python3.so". '
             "Only those in Kamailio's own language can be converted",
         ),
         ("dnl\ndefine(`A', `1\n", "x.cfg: m4:x.cfg:2: ERROR: end of file in string"),
@@ -85,6 +90,25 @@ def test_what_cannot_be_converted_is_named(tmp_path, text, said):
     with pytest.raises(SipherdError) as caught:
         command.run(script, tmp_path / "new", [])
     assert str(caught.value) == f"{tmp_path}/{said}"
+
+
+def test_a_folder_is_no_script(tmp_path):
+    with pytest.raises(SipherdError, match="is no file"):
+        command.run(tmp_path, tmp_path / "new", [])
+
+
+def test_m4_is_given_up_when_it_does_not_end(tmp_path, monkeypatch):
+    monkeypatch.setattr(reading, "M4_SECONDS", 0.01)
+    with pytest.raises(SipherdError, match="m4 does not come to an end"):
+        made_of(tmp_path, "define(`A', `A')A\n")
+
+
+@pytest.mark.parametrize("head", [b"#", b"dnl"])
+def test_any_byte_is_read_and_only_line_ends_end_lines(tmp_path, head):
+    (tmp_path / "x.cfg").write_bytes(head + b"\na\x81\x85\fb\nc")
+    lines = reading.lines_of(tmp_path / "x.cfg", tmp_path)
+    assert [line[1:] for line in lines[-2:]] == [(2, "a\x81\x85\fb"), (3, "c")]
+    assert reading.decode("ab".encode("utf-16")[:-1]) == "a\ufffd"
 
 
 def test_a_script_has_an_end(tmp_path):
@@ -177,6 +201,11 @@ def test_what_fits_into_a_line_stays_there(length):
     word = "a" * length
     writer = Writer({})
     writer.body([Fork(Code(f"{word} or b"), [Line(f"{word}()", "note")], [])], 1)
+    others = Writer({})
+    others.body([Line(f"f({word})", comments=[f"# {word[1:]} b"])], 1)
+    assert (
+        (f"    # {word[1:]} b" in others.out) == (f"    f({word})" in others.out) == (length <= 93)
+    )
     head, noted = f"    if {word} or b:", f"        {word}()  # note"
     assert (writer.out[0] == head) == (len(head) <= 100)
     assert (writer.out[-1] == noted) == (len(noted) <= 100)
@@ -188,6 +217,23 @@ def test_a_long_call_is_opened_and_says_the_same(text):
     lines = wrapped(f"max({quoted(text)}, b'')" if b")" in text else f"bytes({quoted(text)})", 0)
     assert len(lines) > 2
     assert eval("\n".join(lines)) == text
+
+
+def test_a_long_condition_is_opened_at_its_depth():
+    word, writer = "a" * 92, Writer({})
+    for test in (f"{word} or {word}", f"bool({word})", f"any({word} or {word})"):
+        writer.body([Fork(Code(test), [], [])], 1)
+    assert "\n".join(writer.out).replace(word, "A").split("\n        pass") == [
+        "    if (\n        A\n        or A\n    ):",
+        "\n    if bool(\n        A\n    ):",
+        "\n    if any(\n        A\n        or A\n    ):",
+        "",
+    ]
+
+
+def test_settings_are_written_as_they_are_read():
+    settings = {"gateways": {"a.b": {}, "c": {"keep_uri": True}}, "node": {"domains": ['"ö"']}}
+    assert tomllib.loads(toml_of(settings)) == settings
 
 
 def test_a_policy_is_laid_out_as_linters_want(tmp_path):
@@ -202,7 +248,11 @@ def test_a_policy_is_laid_out_as_linters_want(tmp_path):
 
 @pytest.mark.parametrize(
     ("head", "domain"),
-    [("listen=10.0.0.1 as 203.0.113.1", "10.0.0.1"), ('alias="a.example b.example"', "a.example")],
+    [
+        ("listen=10.0.0.1 as 203.0.113.1", "10.0.0.1"),
+        ("listen=udp:[fd00::1]:5060", "[fd00::1]"),
+        ('alias="a.example b.example"', "a.example"),
+    ],
 )
 def test_the_tests_of_a_policy_call_its_first_domain_or_address(tmp_path, head, domain):
     made = made_of(tmp_path, f"{head}\n{ROUTE.format('exit;')}")
@@ -220,14 +270,15 @@ def test_the_tests_of_a_policy_have_gateways_like_those_of_its_tables(tmp_path):
     assert '"192.0.2.51:5060 INVITE sip:100@192.0.2.51"' in text
 
 
-def test_a_certificate_that_is_here_is_used(tmp_path):
+def test_a_certificate_that_is_here_is_used(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
     (tmp_path / "a.pem").touch()
     head = f"""\
 listen=tls:10.0.0.1:5061
-modparam("tls_mgm", "certificate", "[default]{tmp_path}/a.pem")
+modparam("tls_mgm", "certificate", "[default]a.pem")
 modparam("tls_mgm", "private_key", "[default]{tmp_path}/b.pem")
 """
-    made = made_of(tmp_path, head + ROUTE.format("t_relay();"))
+    made = made_of(Path(), head + ROUTE.format("t_relay();"))
     assert 'tls = ["10.0.0.1:5061"]' in made.files["sipherd.toml"]
     assert f'[tls]\ncertificate = "{tmp_path}/a.pem"' in made.files["sipherd.toml"]
     assert "b.pem is not here: put it into [tls]" in made.files["convert.txt"]
