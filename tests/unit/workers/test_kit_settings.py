@@ -92,7 +92,7 @@ def test_addresses_domains_and_times_hold(kit):
 
 
 @pytest.mark.parametrize("algorithm", ["MD5", "MD5-sess", "SHA-256", "SHA-512-256-sess"])
-@pytest.mark.parametrize("qop", ["auth", "auth-int"])
+@pytest.mark.parametrize("qop", ["auth,auth-int", "auth-int"])
 def test_passwords_are_asked_for_as_the_file_says(kit, algorithm, qop):
     policy = (
         "async def on_request(request):\n    if await request.authorize(): request.reply(202)\n"
@@ -104,12 +104,12 @@ def test_passwords_are_asked_for_as_the_file_says(kit, algorithm, qop):
     assert 'realm="ours", ' in challenge.header("Proxy-Authenticate")
     office.advance(20)  # a nonce is good for longer
     asked = ("MESSAGE", "sip:office.example")
-    said = credentials(challenge.message, *asked, "alice", "secret").split(": ", 1)
+    said = credentials(challenge.message, *asked, "alice", "secret", 10).split(": ", 1)
+    assert f"qop={qop.split(',')[0]}, nc=0000000a, " in said[1]
     (answer,) = office.request(*asked, caller=caller, headers=dict([said]))
     assert answer.line.startswith("202")
     (answer,) = office.request("MESSAGE", "sip:office.example", caller=caller, password="secret")
     assert answer.line.startswith("202")
-    office.users.passwords["alice"] = "another"  # for who asks later; this one is remembered
 
 
 def test_a_call_by_tcp_to_a_gateway_by_tcp(kit):
@@ -169,8 +169,8 @@ def test_the_media_of_a_call_passes_an_engine(kit, media, named):
     office = kit(more)
     assert office.world.worker.media.music == "/wait.wav"
     office.register("sip:bob@office.example", "sip:bob@192.0.2.2:5060")
-    _, invite = office.receive(CALL)
-    assert b"c=IN %b\r\n" % named in description_of(invite.message)
+    _, invite = office.receive(CALL + "c=IN IP6 2001:db8::1\n")
+    assert description_of(invite.message).count(b"c=IN %b\r\n" % named) == 2
 
 
 def test_gateways_have_as_many_calls_and_routes_the_order_that_the_test_says(kit):
@@ -182,6 +182,7 @@ def test_gateways_have_as_many_calls_and_routes_the_order_that_the_test_says(kit
     found = []
     for calls in (0, 2, 0):
         office.gateway("b", calls=calls)
+        office.advance(calls * 3_600)  # they do not end
         found.append(office.request("INVITE", "sip:1@office.example")[-1].to.host)
     assert found == [b"192.0.2.51", b"192.0.2.50", b"192.0.2.51"]
 
@@ -211,7 +212,7 @@ def test_tables_bans_and_the_database_have_the_limits_of_a_server(kit):
         "async def on_request(request):\n"
         "    rows = await request.sql_query(ROWS, n=int(request.uri.user))\n"
         "    request.reply(299, f\"{len(rows.rows)} {request.table('seen').increment('a')}\")\n"
-        "    request.ban('192.0.2.9', 7)\n"
+        "    request.ban('192.0.2.9', 7.5)\n"
         "ROWS = 'WITH t(i) AS (SELECT 1 UNION SELECT i + 1 FROM t WHERE i < :n) SELECT i FROM t'\n"
     )
     for bans in (False, True):
@@ -221,7 +222,7 @@ def test_tables_bans_and_the_database_have_the_limits_of_a_server(kit):
         for rows, said in ((200, "200 1"), (201, "0 2"), (1, "1 1")):
             assert office.request("OPTIONS", f"sip:{rows}@office.example")[-1].line == f"299 {said}"
             office.advance(2)
-        assert office.banned == ({"192.0.2.9": 7} if bans else {})
+        assert office.banned == ({"192.0.2.9": 7.5} if bans else {})
 
 
 def test_a_test_says_where_phones_are_and_hears_of_its_mistakes(kit):
@@ -238,7 +239,9 @@ def test_a_test_says_where_phones_are_and_hears_of_its_mistakes(kit):
     with pytest.raises(SipherdError, match="there is no gateway south"):
         office.gateway("south", up=False)
     with pytest.raises(SipherdError, match="routes name south, which is none"):
-        kit(routes={"49": ["south"]})
+        kit(gateways={"a": {"members": {"n": {"uri": "sip:n"}}}}, routes={"49": ["n", "south"]})
+    with pytest.raises(SipherdError, match="calls are counted with profiles"):
+        kit('[gateways.a.members]\nn = { uri = "sip:n" }\n').gateway("n", calls=1)
 
 
 def saying(words: str, before: str = "pass") -> str:
@@ -257,7 +260,7 @@ def test_a_realm_may_have_a_comma(kit):
 
 
 def test_domains_that_the_test_names_stand_before_those_of_the_file(kit):
-    office = kit(domains=["Other.Example"])
+    office = kit(domains=["first.example", "Other.Example"])
     office.register("sip:bob@other.example", "sip:bob@192.0.2.2")
     assert office.request("MESSAGE", "sip:bob@other.example")[-1].to.host == b"192.0.2.2"
 
@@ -368,20 +371,21 @@ def test_a_password_is_given_where_it_was_asked_for_and_only_then(kit):
 
 
 def test_a_policy_finds_the_world_that_the_test_has_made(kit):
-    seen = "(request.ban('192.0.2.9', 7), request.check_source_address(2).context_info, rows.ok)"
-    policy = saying(seen, "rows = await request.sql_query('SELECT :a FROM t', a=1)")
+    seen = "(request.ban('192.0.2.9', 7), request.check_source_address(2).context_info, failure)"
+    policy = saying(seen, "failure = (await request.sql_query('SELECT :a FROM t', a=1)).failure")
     office = kit("[flood]\nenabled = true\n", policy)
     office.add_address(2, "192.0.2.0/24", info="trunk")
-    assert said(office) == "(True, 'trunk', False)"
+    assert said(office) == "(True, 'trunk', 'the database has refused the statement')"
     assert office.database.asked == [("SELECT :a FROM t", {"a": 1})]
 
 
 def test_work_by_the_clock_runs_as_on_the_node_that_has_its_tag(kit):
     work = "from proxy.routing.server import every\n"
-    work += "@every(5, tag='vip')\nasync def work(server):\n    server.log('ran')\n"
+    for name in "abcde":
+        work += f"@every(5, tag='vip')\nasync def {name}(server):\n    server.log('{name}')\n"
     office = kit("", work + POLICY)
     office.advance(6)
-    assert office.log[0].startswith("ran ")
+    assert {line.split()[0] for line in office.log} == {*"abcde"}
 
 
 def test_a_follow_up_takes_the_recorded_route_backwards(kit):
@@ -392,14 +396,17 @@ def test_a_follow_up_takes_the_recorded_route_backwards(kit):
     invite.data = invite.data.replace(b"\r\n", b"\r\nRecord-Route: <sip:10.0.0.9;lr>\r\n", 1)
     (bye,) = office.follow_up(office.answer(invite, 200)[0], "BYE")
     assert bye.message.named(b"Route") == [b"<sip:10.0.0.9;lr>"]
+    assert bye.to.host == b"10.0.0.9"
 
 
-def test_a_table_goes_by_the_clock_of_the_test(kit):
+def test_a_table_goes_by_the_clock_of_the_test(kit, tmp_path):
     keep = "if request.uri.user != b'old': request.table('t').set(request.uri.user, 1, 0.7)"
-    office = kit("[tables.t]\n", saying("request.table('t').get('a')", keep))
-    assert said(office, "a") == "1"
-    office.advance(0.8)
-    assert said(office, "old") == "None"
+    two = saying("(request.table('t').get('a'), request.table('u').get('a'))", keep)
+    declared = kit("[tables.u]\n[tables.t]\n", two)
+    for office in (declared, PolicyKit(tmp_path / "routing.py", domains=["office.example"])):
+        assert said(office, "a") == "(1, None)"
+        office.advance(0.8)
+        assert said(office, "old") == "(None, None)"
 
 
 def test_a_message_as_text_has_the_line_ends_of_the_wire():
@@ -427,3 +434,48 @@ def test_a_broken_invite_spoils_no_other_call(kit, broken):
     assert all(each.data.startswith(b"SIP/2.0 400 ") for each in office.receive(broken))
     assert office.hang_up()[0].line.startswith("200")
     assert office.request("INVITE", "sip:nobody@office.example")[-1].message.status >= 400
+
+
+def test_every_address_of_the_file_is_listened_at_and_named_as_it_says(tmp_path):
+    (settings := tmp_path / "sipherd.toml").write_text(
+        '[listen]\nudp = ["10.0.0.5:5060", "10.0.1.5:5060=203.0.113.5:5070"]\n'
+        'tcp = ["10.0.0.5:5060", "10.0.1.5:5060=203.0.113.5:5080"]\n'
+    )
+    world = PolicyKit(EXAMPLES.parent / "routing.py", settings=settings).world
+    own = [each.hostport for each in (*world.listeners, *world.streams)]
+    assert own == [b"10.0.0.5:5060", b"10.0.1.5:5060"] * 2
+    assert [each.port for each in world.advertised] == [5060, 5070, 5060, 5080]
+
+
+def test_each_request_is_a_new_one_from_where_the_test_says(kit):
+    more = '[gateways.out.members]\na = { uri = "sip:10.0.1.2" }\n'
+    office = kit(more, TO_ROUTES, listeners=["10.0.0.5:5060", "10.0.1.5:5060"], routes={"": ["a"]})
+    asked = ("INVITE", "sip:1@office.example")
+    first, second = (office.request(*asked, source="10.0.0.1:7")[-1] for _ in range(2))
+    assert all(first.header(name) != second.header(name) for name in ("From", "Call-ID", "CSeq"))
+    assert (first.header("Contact"), first.listener) == ("<sip:alice@10.0.0.1:7>", 1)
+    assert b";rport=7" in first.data
+    before = b"\r\nVia: SIP/2.0/UDP 10.0.0.9;branch=z9hG4bK9\r\nMax-Forwards"
+    first.data = first.data.replace(b"\r\nMax-Forwards", before)
+    assert len(office.answer(first, 180)[0].message.named(b"Via")) == 2
+
+
+def test_a_name_has_all_its_addresses_and_a_plan_all_its_rules(kit):
+    policy = "async def on_request(request):\n    request.log(request.translate('0301')[0])\n"
+    policy += "    request.join_profile('b', 'x')\n    request.relay(request.lookup())\n"
+    names = {"far": ["192.0.2.8:5060", "192.0.2.9:5060"]}
+    office = kit("", policy, names=names, profiles=["a", "b"])
+    office.register("sip:1@office.example", "sip:1@10.0.0.2", path="<sip:far;transport=tcp;lr>")
+    office.add_rule("^0(.*)", r"+49\1")
+    office.add_rule("^1", "local")
+    invite = office.request("INVITE", "sip:1@office.example")[-1]
+    assert "+49301" in office.log[0]
+    assert office.answer(invite, 503)[-1].to.reach == b"192.0.2.9:5060;transport=tcp"
+
+
+def test_a_kit_leaves_no_files_behind(kit, tmp_path, monkeypatch):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    office = kit()
+    assert [*tmp_path.glob("sipherd-policy-*")]
+    del office  # and who has it last tidies up
+    assert not [*tmp_path.glob("sipherd-policy-*")]
