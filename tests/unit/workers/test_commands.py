@@ -7,6 +7,7 @@ import os
 import re
 import signal
 import socket
+from contextlib import ExitStack
 from itertools import groupby
 from mmap import mmap
 from typing import Any
@@ -310,7 +311,8 @@ def test_a_command_that_breaks_is_an_answer(child, lines):
     assert answer["id"] == "x"
     assert re.search("command failed method=ps error=.*ZeroDivisionError", lines[-1])
     endpoint.commands._commands["ps"] = at_once(lambda: load(child.config.folder / "none"))
-    assert orjson.loads(answered(endpoint, asking("ps", 1)))["error"]["code"] == 500
+    answer = orjson.loads(answered(endpoint, asking("ps", 7)))
+    assert (answer["id"], answer["error"]["code"]) == (7, 500)
     assert child.tables.slots.total(counters.TABLE_FULL) == 0
 
 
@@ -419,27 +421,35 @@ def test_who_has_asked_when_the_process_is_to_end_is_answered(child, monkeypatch
     monkeypatch.setattr(Child, "beat", beat)
     monkeypatch.setattr(control, "LAST_ANSWERS_S", 60.0)
     with socket.socket(socket.AF_UNIX) as client:
+        descriptors = {*os.listdir("/proc/self/fd")}
         assert control.run(child) == 0
+        assert {*os.listdir("/proc/self/fd")} <= descriptors
         assert orjson.loads(client.recv(999, socket.MSG_DONTWAIT))["id"] == 5
     assert not path.exists()
     os.close(child.stop_fd), os.close(child.parent_fd)
 
 
-def test_the_bell_brings_a_look_and_a_last_scraper_gets_an_answer(child, monkeypatch):
-    with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as client:
-        listener.setblocking(False)
-        client.connect(listener.getsockname())
-        client.sendall(b"GET /health HTTP/1.0\r\n\r\n")
-        monkeypatch.setattr("workers.control.http_endpoint._listen", lambda _: listener)
-        metrics = MetricSettings.model_validate({"listen": "127.0.0.1:9090"})
-        child.config = child.config.model_copy(update={"metrics": metrics})
+def test_the_bell_brings_a_look_and_the_last_who_ask_by_http_get_answers(child, monkeypatch):
+    command = asking("ul_dump", 5)
+    post = b"POST /mi HTTP/1.0\r\nContent-Length: %d\r\n\r\n%b" % (len(command), command)
+    with ExitStack() as stack:
+        listeners, clients = {}, []
+        for port, request in ((9090, b"GET /health HTTP/1.0\r\n\r\n"), (8888, post)):
+            listeners[port] = listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+            listener.setblocking(False)
+            clients.append(stack.enter_context(socket.create_connection(listener.getsockname())))
+            clients[-1].sendall(request)
+        monkeypatch.setattr("workers.control.http_endpoint._listen", lambda at: listeners[at.port])
+        child.config = with_one(child.config, "metrics", "listen", parse_endpoint("127.0.0.1:9090"))
+        child.config = with_one(child.config, "control", "http", parse_endpoint("127.0.0.1:8888"))
         child.stop_fd, child.parent_fd = os.eventfd(0), os.eventfd(0)
         rung = [child.stop_fd, child.bell]  # by the second sign of life, and by the first
         monkeypatch.setattr(Child, "beat", lambda _: os.eventfd_write(rung.pop(), 1))
         monkeypatch.setattr(Child, "rest_s", 3_600.0)
         monkeypatch.setattr(control, "LAST_ANSWERS_S", 60.0)
         assert control.run(child) == 0
-        assert (client.recv(12), listener.fileno()) == (b"HTTP/1.1 503", -1)
+        assert [each.fileno() for each in listeners.values()] == [-1, -1]
+        assert [each.recv(12) for each in clients] == [b"HTTP/1.1 503", b"HTTP/1.1 200"]
     os.close(child.stop_fd), os.close(child.parent_fd)
 
 

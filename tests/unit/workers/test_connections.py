@@ -97,7 +97,7 @@ async def said(client: socket.socket, line: bytes) -> bytes:
 
 def test_the_fork_of_a_long_command_keeps_nobody_s_connection_open(door, child):
     forks = Forks(child)
-    forks.strangers.append(door.connections)
+    forks.strangers += [Connections("nobody", MOST, door.echo, None), door.connections]
 
     async def scenario() -> None:
         assert await said(door.client(), b"hello\n") == b"hello\n"
@@ -107,6 +107,21 @@ def test_the_fork_of_a_long_command_keeps_nobody_s_connection_open(door, child):
         assert all(map(Path.is_socket, paths))
 
     door.open(scenario)
+
+
+def test_a_fork_that_fails_says_where_and_gives_no_answer(child, tmp_path):
+    def fail(depth: int) -> bytes:
+        return (lambda: fail(depth - 1))() if depth else b"%d" % (1 // depth)
+
+    def error(event: str, **fields: str) -> None:
+        (tmp_path / "log").write_text(f"{event} {fields['error']} {fields['trace']}")
+
+    child.log = SimpleNamespace(error=error)
+    with pytest.raises(ChildProcessError):
+        asyncio.run(Forks(child).ask(lambda: fail(12)))
+    logged = (tmp_path / "log").read_text()
+    assert logged.startswith("command failed ZeroDivisionError")
+    assert "1 // depth" in "".join(logged.splitlines()[-2:]), "the end of a long trace is kept"
 
 
 def test_a_conversation_that_fails_is_ended_and_logged(door, lines):
@@ -227,13 +242,20 @@ def test_who_has_asked_by_the_end_is_answered_and_no_longer_heard(door):
     answers = []
 
     async def scenario() -> None:
-        for client in (door.client(), door.client()):
-            client.sendall(b"last words\n")
+        for client, times in ((door.client(), 1), (door.client(), 2)):
+            client.sendall(b"last words\n" * times)
         await door.connections.finish(60.0)
         answers.extend(client.recv(100) for client in door.clients)
 
+    async def slowly(stream: Stream) -> None:
+        while line := await stream.read_until(b"\n", LIMIT):
+            for _ in range(9):
+                await asyncio.sleep(0)
+            await stream.send(line)
+
+    door.connections = Connections("door", MOST, slowly, None)
     door.open(scenario)
-    assert answers == [b"last words\n"] * 2
+    assert answers == [b"last words\n", b"last words\n" * 2]
 
 
 def test_the_end_does_not_wait_for_ever_for_who_does_not_read(door):
@@ -273,6 +295,18 @@ def test_who_gives_commands_keeps_his_place_but_not_if_he_reads_nothing(door, ch
         assert b"xxx" in await said(first, b'{"jsonrpc": "2.0", "id": 0.5, "method": "much"}\n')
         while len(door.connections._open) > 1:
             await asyncio.sleep(0)
+
+    door.open(scenario)
+
+
+def test_who_says_much_at_a_time_leaves_others_their_turn(door, child):
+    endpoint, heard = ControlEndpoint(child), []
+    endpoint.commands._commands["say"] = at_once(lambda: heard.append(1) or len(heard))
+    door.connections, line = endpoint.connections, b'{"jsonrpc":"2.0","id":1,"method":"say"}\n'
+
+    async def scenario() -> None:
+        door.client().sendall(line * 30)
+        assert b'"result":31' not in await said(door.client(), line)
 
     door.open(scenario)
 
@@ -378,6 +412,19 @@ def test_a_slow_answer_is_waited_for_and_a_reset_is_none(tmp_path, log, monkeypa
         door.open(scenario)
 
 
+def test_a_long_question_is_asked_whole(tmp_path, log):
+    async def reply(stream: Stream) -> None:
+        await stream.send(b"[%d]\n" % (await stream.read_until(b"\n", LINE_BYTES)).count(b"x"))
+
+    async def scenario() -> None:
+        assert await asyncio.to_thread(ask, tmp_path, "ps", ["x" * 900_000]) == [900_000]
+
+    door = Door(tmp_path, log, CONTROL_SOCKET)
+    door.connections = Connections("door", MOST, reply, log)
+    with door.listener:
+        door.open(scenario)
+
+
 def test_a_process_that_hears_no_more_leaves_the_question_to_the_next(tmp_path, monkeypatch):
     pairs = [socket.socketpair() for _ in range(3)]
     for _, there in pairs[:2]:
@@ -417,8 +464,9 @@ def test_what_is_read_ends_with_its_mark_or_the_connection():
         there.sendall(b"a\r\n\r")
         reading = loop.create_task(stream.read_until(b"\r\n\r\n", LIMIT))
         await asyncio.sleep(0)
-        there.sendall(b"\n" + LONGEST + b"rest")
+        there.sendall(b"\n" + LONGEST[:-1])
         assert await reading == b"a\r\n\r\n"
+        loop.call_soon(there.sendall, b"\nrest")
         assert await stream.read_until(b"\n", LIMIT) == LONGEST
         assert await stream.read() == b"rest"
         there.sendall(b"rest")

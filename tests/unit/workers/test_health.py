@@ -27,9 +27,11 @@ from proxy.dialog.states import DialogState
 from proxy.errors import ExitStatus, SipherdError
 from proxy.limits import counters, measures
 from proxy.limits.source import source_of
+from proxy.shm.figures import Figures
 from proxy.shm.gateway_table import DISABLED, RESIZED
 from proxy.shm.page import Page
 from proxy.shm.worker_table import PLACES, WorkerCommand, WorkerPhase
+from tests.unit.workers.conftest import without_rights
 from tests.unit.workers.test_cli import called
 from tests.unit.workers.test_live_settings import with_one
 from workers import quick_commands
@@ -178,8 +180,8 @@ PEER = {"node_id": 2, "next_hop": 2, "heard_ms_ago": 90}
 )
 def test_other_nodes(child, pages, status, peer, why):
     cluster = {"enabled": True, "synced": True, "why": "", "peers": [PEER, PEER | peer], **status}
-    page = type(pages.storage).create()
-    pages = pages._replace(cluster_status=page)
+    page = child.tables.cluster_status = Page.create(None)
+    pages = pages_of(child.tables)
     assert says(pages)[1].endswith("it has yet to look for the other nodes")
     others = {"enabled": True, "synced": True, "peers": []}
     clusters = [{"status": each} for each in (others, cluster)]
@@ -221,7 +223,8 @@ def test_the_server_of_another_user_is_not_asked(tmp_path):
     tmp_path.chmod(0)
     os.seteuid(user or 65_534)
     try:
-        assert health.look(tmp_path).status is HealthStatus.UNKNOWN
+        found = health.look(tmp_path)
+        assert (found.status, found.serves) == (HealthStatus.UNKNOWN, False)
         for question in (partial(ask, tmp_path, "ps", []), partial(reload, tmp_path)):
             with pytest.raises(SipherdError, match="is another user's: ask as root") as refused:
                 question()
@@ -298,6 +301,13 @@ def test_a_server_whose_files_are_not_whole_yet_is_one_that_starts(waiter):
         reload(waiter.folder)
 
 
+def test_files_that_may_not_be_read_are_not_those_of_a_start(waiter, monkeypatch):
+    monkeypatch.setattr(health, "is_in_use", lambda _: True)
+    (waiter.folder / "processes.table").chmod(0)
+    with without_rights():
+        assert health.look(waiter.folder).status is HealthStatus.UNKNOWN
+
+
 def test_who_reloads_waits_for_a_reload_that_began_after_he_asked(waiter, child):
     page = child.tables.reloads
     ReloadOutcome(5, 4).write(page)  # one is under way
@@ -359,7 +369,7 @@ METRICS_PEER = {
     "lag_ms": 250,
     "it_is_behind": 3,
     "behind": None,
-    "clock_offset_ms": -5,
+    "clock_offset_ms": 0,
     "heard_ms_ago": 100,
 }
 LOST = {"node_id": 3, "next_hop": 0, "lag_ms": 9_000, "it_is_behind": 7, "behind": 8}
@@ -420,9 +430,12 @@ def test_every_statistic_has_a_metric_of_its_own(whole):
     assert found["sipherd_receive_drops_total"] == 0
     assert found["sipherd_location_capacity"] == 1_000
     assert found["sipherd_dialog_capacity"] == 100
+    assert b"# HELP sipherd_core_timestamp Seconds since the start.\n" in NodeMetrics(whole).text()
 
 
-def test_calls_of_other_nodes_count_and_what_nobody_knows_is_left_out(whole):
+def test_calls_of_other_nodes_count_and_what_nobody_knows_is_left_out(whole, monkeypatch):
+    reserved = {"real_used_size": 5_000}
+    monkeypatch.setattr(metrics, "private_memory", lambda _: private_memory(os.getpid()) | reserved)
     table = whole.tables.profiles
     for number, value in enumerate((b"a", b"a", b"b")):
         assert table.join(b"trunk\0" + value, bytes([number + 1]) * 16, 0, 0, 1)
@@ -434,9 +447,11 @@ def test_calls_of_other_nodes_count_and_what_nobody_knows_is_left_out(whole):
     assert found["sipherd_configuration_edition"] == 1
     memory = found["sipherd_process_memory_bytes process=supervisor"]
     capacity = found["sipherd_process_memory_capacity_bytes process=supervisor"]
-    assert 0 < memory <= capacity == private_memory(os.getpid())["total_size"]
+    assert memory == 5_000
+    assert capacity == private_memory(os.getpid())["total_size"]
     assert 'sipherd_database_up database=mysql://db"1"/x' in found
     assert "sipherd_peer_unseen cluster=1 node=2" not in found
+    assert found["sipherd_peer_clock_offset_seconds cluster=1 node=2"] == 0
     assert found["sipherd_cluster_report_age_seconds"] >= 60
 
 
@@ -454,6 +469,14 @@ def test_gateways_without_tracked_calls_have_figures_too(child):
         for figure in ("enabled", "calls", "capacity")
     ] == [1, 0, 5, 0, 0, 0]
     assert not any("gateway=new" in name for name in found), "no worker knows of it yet"
+
+
+def test_all_that_a_policy_has_counted_is_counted_anew(child):
+    child.config = with_one(child.config, "metrics", "counters", ("a", "b", "c"))
+    for name in "abc":
+        Figures(child.tables.figures, "abc").count(name, 5)
+    assert Statistics(child).reset(["a", "policy:c"])
+    assert [*Statistics(child).values(["policy:"]).values()] == [0, 5, 0]
 
 
 def test_each_cluster_counts_and_none_before_it_is_told_of(whole):
@@ -478,7 +501,7 @@ def test_what_is_read_from_tables_when_somebody_asks(whole):
     for number, state in enumerate((DialogState.EARLY, *[DialogState.CONFIRMED] * 2)):
         call = DialogRecord(key=b"call%d\0a" % number, state=state)
         assert tables.dialogs.commit(call.key, 0, encode(call), 2**31, units_of(state))
-    nodes = [{"link_state": state} for state in ("Up", "Up", "Down")]
+    nodes = [{"link_state": state} for state in ("Up", "Up", "Probe")]
     known = {"clusters": [{"status": STATUS, "list": {"Nodes": nodes}}]}
     tables.cluster_status.write(orjson.dumps(known))
     for place in (0, 1):
@@ -533,7 +556,7 @@ def test_messages_and_times(whole):
     row.add(measures.RECEIVED_CODE + 699 - measures.FIRST_CODE, 1)
     row.add(measures.WAITED + 1, 3)
     row.add(measures.WAITED + measures.STEPS - 1, 2)
-    row.add(measures.WAITED + measures.STEPS, 5_000_000)
+    row.add(measures.WAITED + measures.STEPS, 5_250_000)
     row.add(measures.TAKEN + measures.HISTOGRAM, 1)
     found = samples(whole)
     assert found["sipherd_requests_received_total method=BYE"] == 4
@@ -550,8 +573,8 @@ def test_messages_and_times(whole):
     assert found["sipherd_queue_delay_seconds_bucket le=1.0"] == 3
     assert found["sipherd_queue_delay_seconds_bucket le=+Inf"] == 5
     assert found["sipherd_queue_delay_seconds_count"] == 5
-    assert found["sipherd_queue_delay_seconds_sum"] == 5
-    assert found["sipherd_message_seconds_count kind=INVITE"] == 1
+    assert found["sipherd_queue_delay_seconds_sum"] == 5.25
+    assert found["sipherd_message_seconds_bucket kind=INVITE le=0.0001"] == 1
 
 
 PROC = """\
@@ -674,6 +697,7 @@ def test_balancers_ask_in_several_ways(child, line):
     ("path", "name", "status"),
     [
         (b"/metrics", "Node", b"421"),
+        (b"/metrics?x", "Node", b"421"),
         (b"/metrics", "Page.Example", b"200"),
         (b"/health", "Node", b"503"),
     ],
@@ -695,6 +719,7 @@ def test_after_a_reload_a_new_domain_leads_to_the_metrics(child):
 
 def test_half_a_request_is_not_waited_for_without_an_end(child, monkeypatch):
     monkeypatch.setattr("workers.control.http_endpoint.REQUEST_S", 0.0)
+    monkeypatch.setattr(MetricsEndpoint, "answer_s", 3_600.0)
     for half in (b"GET /health", b"GET /health HTTP/1.1\r\nContent-Length: 2\r\n\r\n"):
         with pytest.raises(TimeoutError):
             said_to(MetricsEndpoint(child, ADDRESS, Forks(child)), half)
@@ -736,3 +761,5 @@ def test_a_guesser_keeps_out_only_who_tries_a_password(child):
         found.append(said_to(endpoint, request, source))
     assert [each.split()[1] for each in found] == [b"200", b"429", b"200"]
     assert b"\r\nRetry-After: 1\r\n" in found[1]
+    endpoint._forgive(source_of("192.0.2.1"))
+    assert [*endpoint._penalties.values()] == [PENALTIES - 1], "each guess has its own second"

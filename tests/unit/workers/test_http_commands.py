@@ -145,6 +145,8 @@ def test_the_log_says_once_where_commands_are_served_and_why_not(child, lines, m
     for pause in ("AGAIN_S", "PAUSE_S"):
         monkeypatch.setattr(http_endpoint, pause, 0.0)
 
+    create_server = socket.create_server
+
     async def turns() -> str:
         for _ in range(5):
             await asyncio.sleep(0)
@@ -156,7 +158,17 @@ def test_the_log_says_once_where_commands_are_served_and_why_not(child, lines, m
             endpoint = HttpCommands(child, address, None, Commands(child), Forks(child))  # type: ignore[arg-type]
             task = asyncio.create_task(endpoint.serve())
             assert f'commands not served address={address} reason="Address already' in await turns()
+            monkeypatch.setattr(socket, "create_server", lambda *_, **__: bytes(1 << 62))
+            assert "reason=MemoryError()" in await turns(), "another reason is news"
+            monkeypatch.setattr(socket, "create_server", create_server)
         assert f"commands are served address={address}" in await turns()
+        monkeypatch.setattr(http_endpoint, "AGAIN_S", 600.0)
+        await asyncio.sleep(0)
+        loop, listener = asyncio.get_running_loop(), endpoint.connections._listener
+        for _ in range(2):  # as where the system refuses to accept
+            assert loop.remove_reader(listener)
+            for _ in range(3):
+                await asyncio.sleep(0)
         task.cancel()
         await endpoint.connections.finish(0.0)
         socket.create_server((address.host, address.port)).close()  # for whoever comes next
@@ -182,7 +194,8 @@ def test_a_body_is_asked_for_and_may_come_in_pieces(child):
             assert going_on.startswith(b"HTTP/1.1 100 ")
             for piece in (b"{", b"}"):
                 theirs.sendall(piece)
-                await asyncio.sleep(0)
+                while is_readable(ours):
+                    await asyncio.sleep(0)
             await talking
             return theirs.recv(999)
 
@@ -196,6 +209,8 @@ def test_a_button_leads_back_and_a_page_that_fails_says_so(child, monkeypatch):
     assert (pressed.status, pressed.headers) == (303, (("Location", "/?q=%C3%A4+b"),))
     assert asyncio.run(endpoint.answer(b"/", b"q=\xff")).status == 303
     assert b"<h2>Phones</h2>" in asked(child, "GET /?phones=", {})[1]
+    assert b"<title>who?</title>" in asked(child, "GET /?q=who?", {})[1]
+    assert asked(child, "HEAD /?" + "a&" * 20, {}) == (400, b"")
     refused = asked(
         child, "POST /", {"Host": "a", "Origin": "http://a"}, b"gateway=x", changes=True
     )
@@ -246,6 +261,7 @@ CHUNKED = b"POST /mi HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n%b0\r\n\r\n"
     [
         (CHUNKED % b"8\r\n\nhost: x\r\n", b"202"),
         (CHUNKED % b"9\r\n123456789\r\n", b"413"),
+        (CHUNKED % (b"5\r\n12345\r\n" * 2), b"413"),
         (CHUNKED % (b"1\r\nx\r\n" * 3), b"202"),
         (CHUNKED % (b"1\r\nx\r\n" * 4), b"413"),
         (b"\x16\x03\x01", b"400"),  # TLS, which has no lines
@@ -256,6 +272,21 @@ def test_a_body_has_its_bounds_and_a_notification_no_answer(child, monkeypatch, 
     monkeypatch.setattr(http_endpoint, "PIECES", 3)
     endpoint = HttpCommands(child, ADDRESS, lambda _: asyncio.sleep(0, b""), None, None)
     assert said_to(endpoint, request_).split()[1] == status
+
+
+def test_the_end_of_a_head_that_is_too_long_is_not_waited_for(child):
+    endpoint = HttpCommands(child, ADDRESS, None, None, None)
+    assert said_to(endpoint, b"GET /" + b"x" * http_endpoint.HEADER_BYTES).split()[1] == b"431"
+
+
+def test_who_goes_before_he_has_asked_gets_no_answer(child):
+    async def talk() -> None:
+        ours, theirs = socket.socketpair()
+        theirs.close()
+        with ours, pytest.raises(ConnectionResetError):
+            await HttpCommands(child, ADDRESS, None, None, None).converse(Stream(ours))
+
+    asyncio.run(talk())
 
 
 def test_who_reads_no_answer_is_not_waited_for(child):

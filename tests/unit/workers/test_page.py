@@ -21,7 +21,7 @@ from workers.control.health import Health, HealthStatus
 from workers.control.markup import GAP_S, LINKED, curves, ladder, link, path_of, state_of
 from workers.control.numbers import digits_of, is_meant
 from workers.control.page import Page, press
-from workers.control.sentences import clock, refusal
+from workers.control.sentences import clock, refusal, sentence
 from workers.day_samples import DAY_S, STEP_S, samples_in
 from workers.settings.sections import Config
 from workers.timekeeper.day import DayKeeper
@@ -87,6 +87,8 @@ def words(text: str) -> str:
         ("030 55100", "55100@x", False),
         ("4930555100", "100@x", False),
         ("100", "100@x", True),
+        ("555100", "5551007@x", False),
+        ("30 555100 7", "555100@x", False),
         ("555100", "alice555100@x", False),
     ],
 )
@@ -96,7 +98,9 @@ def test_a_number_is_found_as_people_write_it(written, name, meant):
     assert is_meant(name.encode(), digits) == meant
 
 
-@pytest.mark.parametrize("written", ["192.0.2.1", "alice", "12", "2001:db8::1", "c1@x", ""])
+@pytest.mark.parametrize(
+    "written", ["192.0.2.1", "alice", "12", "2001:db8::1", "c1@x", "555100@x", ""]
+)
 def test_what_is_no_number(written):
     assert digits_of(written) == ""
 
@@ -138,6 +142,9 @@ def test_text_of_others_is_no_markup(field, child, keeper):
 def test_a_link_asks_for_what_it_names_and_only_what_can_be_asked_for_is_one():
     assert link('+1&"', "<") == '<a title="+1&amp;&quot;" href="/?q=%2B1%26%22">&lt;</a>'
     assert (LINKED.name(b""), state_of("<", False)) == ("?", "<span class=bad>&lt;</span>")
+    assert LINKED.address(b"192.0.2.1:7") == link("192.0.2.1", "192.0.2.1:7")
+    assert link("c@x") in sentence(CALL._replace(transferred_by=b"c@x"), b"", LINKED)
+    assert "<i>" not in sentence(CALL._replace(transferred_by=b"b2b_<i>"), b"", LINKED)
     assert "<a" not in refusal(CALL._replace(refuser=refusers.LIMIT + b"trunk"), LINKED)
 
 
@@ -187,12 +194,25 @@ def test_a_gateway_has_its_own_past_and_comes_first_when_it_refuses(child, keepe
     assert re.findall(r"(\w+) \w+ 0 of any", words(page(child))) == ["south", "north"]
 
 
+def test_what_a_phone_calls_itself_is_no_markup(child):
+    contact = {"Contact": "sip:a@192.0.2.1", "Cflags": "", "User-agent": "<i>"}
+    assert "&lt;i&gt;" in page_by(child, "alice", ul_show_contact={"Contacts": [contact]})
+
+
 def test_a_phone_is_shown_by_its_whole_name_and_its_bare_address(child):
     Commands(child).call("ul_add", ["location", "alice", "sip:a@192.0.2.1:7;ob", 60])
     found = words(page(child, q="alice"))
     assert re.search(r"Find alice@example.com Registered.* 192.0.2.1:7 Nothing", found)
     assert "<h2>Gateways" in page(child, q=" "), "nobody is asked for"
     assert "value='ali'" in page(child, phones=" ali ")
+
+
+def test_the_calls_of_a_phone_are_found_by_any_way_to_write_its_number(child, keeper):
+    keeper.keep(CALL._replace(code=486))
+    asked = {}
+    commands = SimpleNamespace(call=lambda name, params: asked.update({name: params}) or {})
+    Page(child, commands, Health(HealthStatus.SERVING, "")).render({"q": "030 555100"})
+    assert asked["dlg_find"] == asked["ul_show_contact"][1:] != ["030 555100"]
 
 
 def test_a_number_with_its_country_finds_the_past_of_one_without(child, keeper):
@@ -320,8 +340,10 @@ def test_of_others_the_page_shows_the_most_and_what_an_older_version_tells(child
         list_all_profiles={"Profiles": [{"name": "<p>"}]},
         profile_get_values=[{"value": "a", "count": 1}, {"value": "bb", "count": 2}],
         cluster_status={"Clusters": [{}, {"nodes": {"<n>": "late"}}]},
+        db_status={"databases": [{"state": "unknown"}]},
     )
-    assert words(found).endswith("Calls <p> bb 2 Other nodes Node State <n> late")
+    assert "Calls <p> bb 2 Other nodes Node State <n> late Databases" in words(found)
+    assert state_of("unknown", False) in found
 
 
 def test_a_carrier_that_refuses_what_another_takes(child, keeper):
@@ -341,6 +363,18 @@ def test_a_carrier_that_refuses_what_another_takes(child, keeper):
         assert ("All is well." in page(child)) != is_blamed
     keeper.keep(CALL._replace(at_ms=CALL.at_ms + 4, code=200, call_id=b"4", gateways=b"north"))
     assert "All is well." in page(child)
+
+
+def test_all_that_were_tried_before_the_last_have_refused(child, keeper):
+    keeper.keep(CALL._replace(code=200, times=3, gateways=b"north south west"))
+    assert words(page(child)).count("refused the last 3 calls.") == 2
+
+
+def test_one_failure_that_comes_often_hides_no_other(child, keeper, monkeypatch):
+    monkeypatch.setattr("workers.control.page.EVENTS", 1)
+    for code in (500, 501):
+        keeper.keep(CALL._replace(code=code, call_id=b"%d" % code))
+    assert words(page(child)).count("ended with 50") == 2
 
 
 def test_of_what_is_much_the_worst_is_shown_and_how_much_more_there_is(child, monkeypatch):
@@ -374,9 +408,9 @@ def test_a_day_is_three_curves(child, keeper):
         "M0.0 39.0L0.0 39.0M143.0 20.5L144.0 20.5L147.0 2.0M149.0 39.0L150.0 39.0"
     )
     assert "Failures 432 in 24 hours" in words(found)
-    samples = [[now - DAY_S - 1, 9, 9, 9], [now - DAY_S, 1_200, 2, 3], [now, 5, 8, 4]]
+    samples = [[now - DAY_S - 1, 9, 9, 9], [now - DAY_S, 1_200, 2, 3], [now, 5, 8, 4_000]]
     drawn = curves([*samples, [now + 1, 9, 9, 9]], now)
-    told = "Calls 5 now, at most 1,200 Phones 8 now, at most 8 Failures 7 in 24 hours"
+    told = "Calls 5 now, at most 1,200 Phones 8 now, at most 8 Failures 4,003 in 24 hours"
     assert words(f"<body>{drawn}") == told
     assert path_of([(0, 2), (DAY_S, 8)], 8) in drawn
     path.write_text("[[1, 2, 3], [1, 2, 3, 4, 5]]")
