@@ -202,7 +202,7 @@ def test_what_fits_into_a_line_stays_there(length):
     writer = Writer({})
     writer.body([Fork(Code(f"{word} or b"), [Line(f"{word}()", "note")], [])], 1)
     others = Writer({})
-    others.body([Line(f"f({word})", comments=[f"# {word[1:]} b"])], 1)
+    others.body([Line(f"f({word})", comments=["# c", f"# {word[1:]} b"])], 1)
     assert (
         (f"    # {word[1:]} b" in others.out) == (f"    f({word})" in others.out) == (length <= 93)
     )
@@ -238,7 +238,7 @@ def test_settings_are_written_as_they_are_read():
 
 def test_a_policy_is_laid_out_as_linters_want(tmp_path):
     long = "LONG" * 18
-    main = f'if ($Ts > 1 && $rU =~ "^a+$") $ru = $fu; route({long});'
+    main = f'if ($Ts > 1 && $rU =~ "^a+$") $ru = $fu; xlog("json"); route({long});'
     more = f"route[{long}] {{ if ($sp == 1) exit; $rU = $(fU{{s.md5}}); t_relay(); }}"
     text = made_of(tmp_path, ROUTE.format(main) + more).files["routing.py"]
     assert f"def {long.lower()}(\n    request: Request,\n" in text
