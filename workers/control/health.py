@@ -154,14 +154,6 @@ def _state_of(pid: int) -> bytes:
         return b""
 
 
-def is_silent(folder: Path) -> bool:
-    """Whether no worker of the server in `folder` gives a sign of life."""
-    try:
-        return _frozen_ms(_pages_in(folder), monotonic_ms()) > 0
-    except (ShmError, OSError):
-        return False
-
-
 def is_stopping(folder: Path) -> bool:
     """Whether the server in `folder` has been told to stop."""
     try:

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from workers.control.health import is_silent, is_stopping
+from workers.control.health import is_frozen, is_stopping
 from workers.tables.folder import is_in_use, owner_of
 
 PATIENCE_S: Final = 15.0  # a little less than Pacemaker's
@@ -21,7 +21,7 @@ def stop(folder: Path, patience_s: float = PATIENCE_S) -> None:
     until = time.monotonic() + patience_s
     told = owner_of(folder) if is_stopping(folder) else 0
     while is_in_use(folder):
-        is_deaf = is_silent(folder) or time.monotonic() >= until
+        is_deaf = is_frozen(folder) or time.monotonic() >= until
         pid = owner_of(folder)
         if pid and (is_deaf or pid != told):  # a second TERM would cut short what is under way
             with suppress(ProcessLookupError):  # its children are about to follow it

@@ -33,6 +33,7 @@ from proxy.shm.page import Page
 from proxy.shm.worker_table import PLACES, WorkerCommand, WorkerPhase
 from tests.unit.workers.conftest import without_rights
 from tests.unit.workers.test_cli import called
+from tests.unit.workers.test_frozen import NOBODY
 from tests.unit.workers.test_live_settings import with_one
 from workers import quick_commands
 from workers.child import Child
@@ -264,6 +265,7 @@ def waiter(child: Child, pages: Pages, monkeypatch: pytest.MonkeyPatch) -> Itera
     ("state", "signals"),
     [
         ("serves", [(0, signal.SIGTERM), (3, signal.SIGKILL)]),
+        ("slow", [(0, signal.SIGTERM), (3, signal.SIGKILL)]),
         ("stops", [(3, signal.SIGKILL)]),
         ("frozen", [(at, signal.SIGKILL) for at in range(4)]),
     ],
@@ -271,8 +273,10 @@ def waiter(child: Child, pages: Pages, monkeypatch: pytest.MonkeyPatch) -> Itera
 def test_a_server_is_asked_to_stop_once_and_killed_if_it_does_not(waiter, pages, state, signals):
     if state == "stops":
         pages.places.stop()
-    for place in (0, 1) if state == "frozen" else ():
+    for place in (0, 1) if state in ("slow", "frozen") else ():
         pages.slots.beat(FIRST_WORKER_ROW + place, 1)
+    if state == "frozen":
+        pages.slots.claim(0, NOBODY, "supervisor", 1_001), pages.slots.beat(0, 1)
     if state != "frozen":  # for a moment the file names nobody
         write = (waiter.folder / LOCK).write_text
         waiter.then = {1: partial(write, ""), 2: partial(write, str(os.getpid()))}
