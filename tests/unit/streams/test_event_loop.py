@@ -20,6 +20,7 @@ from proxy.limits import counters
 from proxy.sip.address import address_by, address_from, address_of
 from proxy.sip.scanner import call_id_hash
 from tests.unit.streams.loop_harness import again, harness
+from tests.unit.workers.conftest import is_readable
 from workers.streams.connection import CLOSED, Connection, Owner
 from workers.streams.socket_calls import events_of
 
@@ -51,6 +52,24 @@ def test_a_request_and_its_answer() -> None:
         server.mailbox.put((source.flow + (1 << 32)).to_bytes(8, "little"))  # nor is there such
         server.turns()
         assert (phone.recv(4096), server.workers.unsent) == (REQUEST % (3, 3), [REQUEST % (4, 4)])
+
+
+def test_all_who_speak_at_once_are_heard_and_answered_in_one_turn() -> None:
+    """Also behind an operator's order, and in the place of one that has left."""
+    with harness() as server, ExitStack() as stack:
+        server.call().close()
+        server.turns(2)
+        phones = [stack.enter_context(server.call()) for _ in range(3)]
+        for number, phone in enumerate(phones):
+            phone.sendall(REQUEST % (number, number))
+        for connection in server.loop.connections.values():
+            assert is_readable(connection.fd, 5_000)
+        server.loop.tick(events_of(server.loop.poll_fd, 5.0))
+        server.mailbox.put(bytes(8))
+        for source, data in server.workers.messages:
+            server.send(again(source), data)
+        server.loop.tick([])
+        assert [phone.recv(4096) for phone in phones] == [REQUEST % (n, n) for n in range(3)]
 
 
 def test_what_nobody_answers_is_repeated_to_the_workers() -> None:
@@ -384,8 +403,11 @@ def test_who_has_left_while_it_waited_for_its_turn_is_heard_and_then_closed() ->
         for number, caller in enumerate(callers):
             with caller:
                 caller.sendall(b"PROXY UNKNOWN\r\n" + (ANSWER % (1, 1)) * (number % 2))
-        server.turns(2)
+        server.turns(1)
+        came = [event & 0xFFFF_FFFF for event in server.events]
+        server.turns(1)
         assert (len(server.workers.messages), len(server.loop.early)) == (8, 4)
+        assert [each.fd for each in server.loop.early] == came[16:], "who came last"
         server.turns(1)
         assert (len(server.workers.messages), server.loop.connections) == (10, {})
 
@@ -445,12 +467,13 @@ def test_a_response_whose_connection_is_gone_goes_to_the_port_in_its_via() -> No
         answer = answer.replace(
             b"Call-ID", b"From: <sip:a@b>;tag=1\r\nTo: <sip:a@b>;tag=2\r\nCall-ID"
         )
-        server.send(again(server.workers.messages[0][0]), answer)
+        for _ in range(2):
+            server.send(again(server.workers.messages[0][0]), answer)
         server.turns()
         caller.settimeout(5)
         with caller.accept()[0] as again_there:
             server.turns()
-            assert again_there.recv(4096) == answer
+            assert again_there.recv(4096) == 2 * answer, "by one connection"
 
 
 RINGING, CANCEL = ANSWER.replace(b"200 OK", b"180 Ringing"), REQUEST.replace(b"OPTIONS", b"CANCEL")
@@ -566,14 +589,14 @@ def test_who_will_never_answer_gives_requests_back_at_once() -> None:
         phone.sendall(REQUEST % (1, 1))  # for whose answer the connection stays
         server.turns()
         source = again(server.workers.messages[0][0])
-        for number in (3, 4):
+        for number in (3, 4, 5):
             server.send(source, REQUEST % (number, number))
         server.turns()
         phone.sendall(ANSWER % (4, 4))
         phone.shutdown(socket.SHUT_WR)
         server.turns()
         assert server.loop.connections
-        assert server.workers.unsent == [REQUEST % (3, 3)]
+        assert sorted(server.workers.unsent) == [REQUEST % (3, 3), REQUEST % (5, 5)]
         phone.close()
         server.send(source, RINGING % (1, 1))
         server.turns()

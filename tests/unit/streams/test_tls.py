@@ -246,7 +246,8 @@ def test_nothing_of_one_connection_reaches_another(settings: TlsSettings) -> Non
     assert other[0].decrypted(other[1].encrypted(b"still")) == b"still"
 
 
-def test_a_browser_that_does_not_wait_for_its_upgrade(settings: TlsSettings) -> None:
+@pytest.mark.parametrize("proxies", [(), ("127.0.0.0/8",)])
+def test_a_browser_that_does_not_wait_for_its_upgrade(settings: TlsSettings, proxies) -> None:
     request = REQUEST % (1, 1)
     greeting = (
         b"GET / HTTP/1.1\r\nHost: sip.test\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
@@ -254,7 +255,10 @@ def test_a_browser_that_does_not_wait_for_its_upgrade(settings: TlsSettings) -> 
         b"Sec-WebSocket-Protocol: sip\r\n\r\n"
     )
     frame = b"\x81\xfe" + len(request).to_bytes(2, "big") + bytes(4) + request
-    with harness(transport=WSS, tls=settings) as server, call(server, client()) as browser:
+    with (
+        harness(transport=WSS, tls=settings, proxies=proxies) as server,
+        call(server, client()) as browser,
+    ):
         browser.sendall(greeting + frame)
         server.turns(10)
         assert [data for _, data in server.workers.messages] == [request]

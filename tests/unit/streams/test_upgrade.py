@@ -152,6 +152,7 @@ def test_a_request_in_pieces_needs_an_origin_and_a_key(old: bytes, new: bytes, s
     [
         (b"X-Forwarded-For: 198.51.100.7\r\n", b"198.51.100.7"),
         (b"X-Forwarded-For: 192.0.2.66, 198.51.100.7:4711, 127.0.0.9\r\n", b"198.51.100.7"),
+        (b"X-Forwarded-For: a, b, 198.51.100.7, 127.0.0.8, 127.0.0.9\r\n", b"198.51.100.7"),
         (
             b"X-Forwarded-For: 192.0.2.66\r\nX-Forwarded-For: ::ffff:198.51.100.7\r\n",
             b"198.51.100.7",

@@ -2,33 +2,43 @@
 
 from __future__ import annotations
 
+import gc
 import os
+import socket
 import ssl
 import time
 from collections import Counter
 from collections.abc import Callable
+from contextlib import ExitStack
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from proxy.constants import TLS
-from proxy.limits.counters import CERTIFICATE_DAYS_LEFT
+from proxy.constants import STREAM_LISTENERS, TCP, TLS
+from proxy.limits.counters import CERTIFICATE_DAYS_LEFT, STREAMS_OPENED
 from proxy.limits.source import source_of
-from proxy.shm.flows import OPEN, FlowTable
+from proxy.shm.draining_calls import DrainingCalls
+from proxy.shm.flows import NOBODY, OPEN, Flows, FlowTable
 from proxy.shm.inbox import Inbox
 from proxy.shm.sources import Sources
+from proxy.shm.worker_table import WorkerCommand
+from proxy.sip.address import address_of
 from tests.unit.streams.loop_harness import UNSENT, harness
 from tests.unit.streams.pki import certificate
-from tests.unit.workers.conftest import without_rights
+from tests.unit.workers.conftest import is_readable, without_rights
+from tests.unit.workers.test_live_settings import with_one
 from tests.unit.workers.test_tickets import meet, phone_context
 from workers.child import Child
+from workers.mailbox import Mailbox
 from workers.settings.certificates import Certificates
 from workers.settings.streams import TlsSettings
+from workers.settings.value_types import Endpoint
+from workers.stream_listeners import StreamListener, open_socket
 from workers.streams.delivery import Delivery
-from workers.streams.process import StreamsProcess, files_changed
-from workers.tables.shared_files import inbox_file
-from workers.tables.streams import TICKET_KEY_BYTES
+from workers.streams.process import StreamsProcess, files_changed, run
+from workers.tables.shared_files import inbox_file, kept_file
+from workers.tables.streams import TICKET_KEY_BYTES, StreamTables
 
 
 @pytest.mark.parametrize("verifies", [True, False])
@@ -105,6 +115,41 @@ def test_a_renewed_certificate_is_shown_once_its_files_are_whole(
     assert (renewed(lambda: None), counted.get(CERTIFICATE_DAYS_LEFT)) == (False, 2), "days pass"
 
 
+@pytest.mark.parametrize("place", [0, 1])
+def test_a_process_serves_its_own_place_by_each_listener(child, tmp_path, monkeypatch, place):
+    done: list[object] = []  # to the process as a whole, which here is that of the tests
+    monkeypatch.setattr("workers.memory.bound", done.append)
+    monkeypatch.setattr("workers.streams.process.allow_descriptors", lambda: done.append("files"))
+    monkeypatch.setattr("workers.priority.use_batch_scheduling", lambda: done.append("batch"))
+    monkeypatch.setattr(gc, "freeze", lambda: done.append("frozen"))
+    monkeypatch.setattr(gc, "set_threshold", done.append)
+    path, key = certificate(tmp_path, "sip.example.com")
+    child.config = with_one(child.config, "streams", "origins", ("https://phone.test",))
+    child.config = child.config.model_copy(update={"tls": TlsSettings(certificate=path, key=key)})
+    here, tables = Endpoint("127.0.0.1", 0), [FlowTable.create(each, 7) for each in (0, 1)]
+    child.index, child.parent_fd, child.stop_fd = place, os.eventfd(0), os.eventfd(1)
+    with ExitStack() as stack:
+        listeners = {}
+        for number, transport in enumerate((TCP, TLS), STREAM_LISTENERS):
+            sock = stack.enter_context(open_socket(transport, here))
+            listeners[number] = StreamListener(number, transport, here, sock)
+            stack.enter_context(socket.create_connection(sock.getsockname())).sendall(b"\x16")
+            assert is_readable(sock, 5_000)
+        mailboxes = (Mailbox.open(4_096), Mailbox.open(4_096))
+        child.streams = StreamTables((*listeners.values(),), mailboxes, Flows(tables))
+        assert run(child) == 0
+        loop, counted = child.prepare.__self__.loop, child.tables.slots.counters(child.slot)
+        for connection in [*loop.connections.values()]:
+            loop.close(connection, "the test is over")
+    for fd in (child.parent_fd, child.stop_fd):
+        os.close(fd)
+    assert done == [child.config.streams.memory_mb, "files", "frozen", 50_000, "batch"]
+    assert (loop.flows, loop.wake_fd) == (tables[place], mailboxes[place].eventfd)
+    assert (loop.by_number, loop.greeter.origins) == (listeners, ("https://phone.test",))
+    assert (counted.get(STREAMS_OPENED), loop.flows.state) == (2, NOBODY)
+    assert counted.get(CERTIFICATE_DAYS_LEFT) == (0 if place else 29)
+
+
 def test_a_process_looks_at_bans_each_second_and_at_certificates_each_minute(child, monkeypatch):
     def tick(events: list[int]) -> list[int]:
         loop.now += 0.5
@@ -112,7 +157,8 @@ def test_a_process_looks_at_bans_each_second_and_at_certificates_each_minute(chi
 
     poller, done = SimpleNamespace(register=lambda fd, _: done.append(f"watches {fd}")), []
     child.stop_fd, child.parent_fd = -2, -3
-    loop = SimpleNamespace(now=1_000.0, wake_fd=-1, poller=poller, tick=tick, rest=lambda _: [])
+    loop = SimpleNamespace(now=1_000.0, wake_fd=-1, poller=poller, tick=tick)
+    loop.rest = lambda longest: done.append(f"rests {longest}") or []
     process: Any = StreamsProcess.__new__(StreamsProcess)
     process.child, process.loop, process.flows = child, loop, FlowTable.create(0, 7)
     process.delivery = Delivery(child)
@@ -121,7 +167,7 @@ def test_a_process_looks_at_bans_each_second_and_at_certificates_each_minute(chi
     monkeypatch.setattr(Child, "beat", lambda _: done.append(process.flows.state))
     assert process.serve() == 0
     watched = {f"watches {fd}": 1 for fd in (-1, -2, -3)}
-    assert Counter(done) == watched | {OPEN: 261, "bans": 130, 1_060: 1, 1_120: 1}
+    assert Counter(done) == watched | {OPEN: 261, "rests 0.1": 260, "bans": 130, 1_060: 1, 1_120: 1}
 
 
 def test_each_certificate_is_watched_also_one_that_has_its_key_within(config, tmp_path):
@@ -132,11 +178,15 @@ def test_each_certificate_is_watched_also_one_that_has_its_key_within(config, tm
     before = files_changed(config)
     os.utime(second, (1, 1))
     assert files_changed(config) != before
+    for owner in ((1, 0), (1, 1)) if os.geteuid() == 0 else ():
+        before = files_changed(config)
+        os.chown(second, *owner)
+        assert files_changed(config) != before, "we may read it from now on"
 
 
 def test_who_is_banned_while_the_ban_of_another_ends_is_hung_up_on(child):
     process: Any = StreamsProcess.__new__(StreamsProcess)
-    with harness() as server, server.call():
+    with harness() as server, server.call(), server.call():
         process.child, process.loop = child, server.loop
         for host in ("127.0.0.2", "127.0.0.1"):
             child.tables.sources = Sources.create(None, 64, unit=1_000, density=5, seed=7)
@@ -151,3 +201,23 @@ def test_a_worker_that_has_come_after_the_process_is_handed_its_messages(child):
     child.tables.shards.spread([5])
     Delivery(child).give_back(b"BYE")
     assert [data for *_, data in inbox.pop(9)] == [UNSENT + b"BYE"]
+
+
+def test_each_worker_that_is_leaving_gets_the_calls_that_it_keeps_and_is_woken(child):
+    folder, places, inboxes = child.config.node.runtime_dir, (5, 6), []
+    for place in places:
+        inboxes.append(Inbox.create(str(folder / inbox_file(place)), 65_536))
+        DrainingCalls.create(str(folder / kept_file(place))).add(place)
+        child.tables.places.enter(place, 2, WorkerCommand.DRAIN)
+        child.inbox_eventfds[place] = os.eventfd(0)
+        assert inboxes[-1].announce_sleep()
+    child.tables.places.announce()
+    delivery, phone = Delivery(child), address_of(b"127.0.0.1", 5060)
+    delivery.attend()
+    for place in places:
+        delivery.pass_on(place, STREAM_LISTENERS, phone, 9, b"%d" % place)
+    delivery.wake()
+    for place, inbox in zip(places, inboxes, strict=True):
+        assert inbox.pop(9) == [(STREAM_LISTENERS, phone.sockaddr, 9, b"%d" % place)]
+        assert is_readable(child.inbox_eventfds[place])
+        os.close(child.inbox_eventfds[place])
