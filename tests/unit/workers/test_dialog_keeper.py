@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from copy import copy
 from dataclasses import replace
@@ -98,6 +99,10 @@ def node(child: Child) -> Node:
 
 def test_ended_calls_are_written_and_then_forgotten(node, lines, monkeypatch):
     monkeypatch.setattr("workers.timekeeper.rest.BUCKETS", 1)  # as in a table of many
+    synced: list[tuple[int, int]] = []  # bytes, and calls in the table
+    monkeypatch.setattr(
+        os, "fdatasync", lambda fd: synced.append((os.fstat(fd).st_size, node.table.count))
+    )
     dialog, other = node.call(1), node.call(3)
     assert other.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     assert dialog.set_variable(b"price", b"3")
@@ -105,6 +110,7 @@ def test_ended_calls_are_written_and_then_forgotten(node, lines, monkeypatch):
     assert dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     assert [node.tick(seconds) for seconds in (4, 5)] == [2, 0]
     written = (node.child.config.node.runtime_dir / "cdr").read_bytes().splitlines()
+    assert synced == [(sum(len(line) + 1 for line in written), 2)], "on the disk before they go"
     details = [call_detail(each.record(), [b"price"]) for each in (dialog, other)]
     assert sorted(map(orjson.loads, written), key=itemgetter("call_id")) == details
     assert node.child.tables.slots.total(counters.CDR_WRITTEN) == 2
@@ -159,6 +165,9 @@ def test_long_walks_go_on_in_stretches_and_fast_where_room_is_wanted(
     for second, wanted in enumerate(zip(graves, (10, 1), strict=True), 1):
         done.clear(), pauses.clear(), node.tick(second)
         assert ((done["graves"], done["members"]), len(pauses) > sum(wanted)) == (wanted, True)
+    node.keeper._lifetimes.grave_cursor = node.keeper._lifetimes.member_cursor = 0
+    node.call(3), done.clear(), node.tick(3)
+    assert done == {"graves": 1, "members": 1}, "a walk that has ended does not begin again"
 
 
 def test_a_call_that_somebody_changes_meanwhile_is_not_written(node):
@@ -260,6 +269,16 @@ def test_a_sample_of_the_day_has_all_calls_and_each_phone_s_user_once(node, line
     (node.child.config.node.runtime_dir / DAY).with_suffix(".new").mkdir()
     day.tick(NOW)
     assert 'curves not written reason="Is a directory"' in lines[-1]
+
+
+def test_the_day_is_looked_at_every_ten_seconds_and_written_when_it_is_different(child):
+    day, path, found = DayKeeper(child), child.config.node.runtime_dir / DAY, []
+    for seconds, failed in ((0, 0), (9, 2), (10, 1), (20, 0)):
+        day.failures += failed
+        day.tick(NOW + seconds)
+        found.append(samples_in(path))
+        path.unlink(missing_ok=True)
+    assert found == [[[NOW, 0, 0, 0]], [], [[NOW, 0, 0, 3]], []]
 
 
 def test_a_sample_is_of_five_minutes_and_stays_for_a_day_whoever_dies(child):

@@ -24,6 +24,7 @@ from proxy.shm import layout
 from proxy.shm.cluster_page import ClusterPage
 from proxy.shm.flows import OPEN
 from proxy.shm.gateway_table import (
+    CHANGED_AT,
     DOWN,
     FULL,
     HEARD_AT,
@@ -288,6 +289,7 @@ def test_a_finding_holds_for_its_site(child, berlin):
     berlin.find(down=True)
     assert [each.tick() for each in (berlin, neighbour, munich)] == [1, 1, 0]
     assert neighbour.table.reason(neighbour.table.find(b"north")) == b"no answer"
+    assert neighbour.table.time(neighbour.table.find(b"north"), CHANGED_AT) == WALL // 1_000 + 4
     assert [each.shown("other_sites") for each in (berlin, munich)] == [{}, {"berlin": "down"}]
     neighbour.find(down=False)
     assert [each.tick() for each in (neighbour, berlin, munich)] == [0, 0, 0]
@@ -352,14 +354,15 @@ def test_what_this_node_finds_out_is_in_the_history_once(child, berlin):
 def test_the_first_node_of_a_site_that_is_up_asks_or_the_one_with_the_tag(child):
     page, said = ClusterPage.create(None, 2, ["vip"]), SharedPage.create(None, 1 << 16)
     child.tables = replace(child.tables, cluster=page, cluster_status=said)
-    sites = [Site(child, *each) for each in ((1, "berlin"), (2, "berlin"), (3, "munich"))]
+    sites = [Site(child, *each) for each in ((11, "berlin"), (12, "berlin"), (3, "munich"))]
     found = []
     sites[1].tick()
     assert sites[1].keeper._acts, "while the clusterer has said nothing"
-    sites[1] = Site(child, 2, "berlin")
-    for up in ((1, 2, 3), (1, 2, 3), (2, 3)):
-        peers = [{"node_id": node, "next_hop": node * (node in up)} for node in (1, 2, 3)]
-        said.write(orjson.dumps({"clusters": [{"status": {"peers": peers}}]}))
+    sites[1] = Site(child, 12, "berlin")
+    for up in ((11, 12, 3), (11, 12, 3), (12, 3)):
+        peers = [{"node_id": node, "next_hop": node * (node in up)} for node in (3, 12, 11)]
+        clusters = [{"status": {"peers": some}} for some in (peers[:1], peers[1:])]
+        said.write(orjson.dumps({"clusters": clusters}))
         for each in sites:
             each.seconds += 60
             each.tick()
@@ -405,11 +408,33 @@ def test_a_question_that_no_worker_has_heard_is_asked_again(berlin, monkeypatch)
     assert heard == [False]
 
 
+def test_each_gateway_that_has_a_row_is_asked_and_told_of(child, monkeypatch):
+    """No two questions have the same Call-ID, of whichever node, before or after a restart."""
+    asked: list[bytes] = []
+    monkeypatch.setattr(module, "send_to_owner", lambda *told: asked.append(told[-1]) or True)
+    members = {"a": {"rowless": MEMBERS["south"], "north": MEMBERS["north"]}}
+    members["b"] = {"south": MEMBERS["south"]}
+    sets = {name: GatewaySetSettings(members=each) for name, each in members.items()}
+    names, found = (b"north", b"south"), []
+    for node, now in ((1, 60.0), (2, 60.0), (2, 61.0)):
+        site, table = Site(child, node, "berlin"), GatewayTable.create(None, 2)
+        site.child.tables = replace(child.tables, gateways=table)
+        site.child.config = site.child.config.model_copy(update={"gateways": sets})
+        rows = [table.claim(name, 2**32 - 1) for name in names]
+        for row in rows if node == 1 else ():
+            health.switch(table, row, True, b"no answer", WALL)
+        GatewayKeeper(site.child).tick(now, WALL)
+        found += [table.get(row, DOWN) for row in rows]
+    call_ids, gateways = zip(*(each.split(b"\0") for each in asked), strict=True)
+    assert (len({*call_ids}), gateways, found) == (6, names * 3, [1] * 6)
+
+
 def test_rules_go_by_the_seconds_of_the_wall_clock(berlin, monkeypatch):
     walls = []
     monkeypatch.setattr(Recurrences, "look", lambda _, _source, wall: walls.append(wall))
-    berlin.tick()
-    assert walls == [WALL // 1_000 + 2]
+    for now in (2.0, 2.9, 3.0):
+        berlin.keeper.tick(now, WALL + int(1_000 * now))
+    assert walls == [WALL // 1_000 + 2, WALL // 1_000 + 3]
 
 
 def test_a_turn_asks_some_of_many_gateways(berlin, monkeypatch):

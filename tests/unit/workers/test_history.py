@@ -19,7 +19,7 @@ from proxy.dialog.store import DialogStore
 from proxy.limits import counters
 from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
-from proxy.registrar.expire import alone
+from proxy.registrar.expire import ExpiryHorizon, alone
 from proxy.registrar.tombstones import tombstone_of
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.event_file import SMALLEST
@@ -140,6 +140,18 @@ def test_who_has_unregistered_does_not_run_out_as_well():
     payload = encode_bindings([tombstone_of(phones[0], NOW, 7), *phones[1:]])
     found = [expired_in(ALICE, data, alone(7, NOW)) for data in (payload, b"damaged", None)]
     assert [[each.who for each in events] for events in found] == [[ALICE], [], []]
+
+
+def test_each_contact_runs_out_and_that_of_another_node_when_its_grace_is_over(child, keeper):
+    phones = [Binding(b"sip:%d@192.0.2.%d" % (number, number)) for number in range(3)]
+    for phone, origin in zip(phones, (7, 8, 7), strict=True):
+        phone.expires, phone.origin = NOW, origin
+    payload = encode_bindings(phones)
+    found = [expired_in(BOB, payload, ExpiryHorizon(7, NOW + late, 5, 0)) for late in (4, 5)]
+    assert [*map(len, found)] == [2, 3]
+    phones[0].expires, phones[1].expires = NOW - 2, NOW - 1
+    child.tables.location.commit(BOB, 0, encode_bindings(phones), NOW - 2, 3)
+    assert Sweeper(child, keeper).sweep(NOW) == len(told(child, "4930222")) == 3
 
 
 def test_each_refuser_has_a_sentence_of_its_own():
@@ -300,14 +312,14 @@ def test_it_goes_back_as_many_hours_as_are_configured(child):
     child.config = child.config.model_copy(update={"control": control})
     keeper, ends_ms = HistoryKeeper(child), (NOW + 2 * 3_600) * 1_000
     keeper.tick(0.0, NOW * 1_000)
-    keeper.keep(CALL)
+    keeper.keep(CALL._replace(who=BOB, call_id=b"c0@x")), keeper.keep(CALL)
     keeper.tick(1.0, ends_ms - 1)
     assert told(child, "c1@x")
     keeper.tick(2.0, ends_ms + 1)
     assert not told(child, "c1@x")
 
 
-def test_a_file_changes_its_size_and_keeps_what_it_has(tmp_path, child, keeper):
+def test_a_file_changes_its_size_and_keeps_what_it_has(child, keeper, lines):
     keeper.keep(CALL)
     path = child.config.node.runtime_dir / HISTORY
     keeper.close()
@@ -320,6 +332,9 @@ def test_a_file_changes_its_size_and_keeps_what_it_has(tmp_path, child, keeper):
     complaints = []
     open_events(History, path, 2 << 20, lambda *said, **more: complaints.append(more)).close()
     assert complaints[0]["kept_as"].read_bytes() == b"no history"
+    path.write_bytes(b"nor this")
+    HistoryKeeper(child).tick(0.0, NOW * 1_000)
+    assert ("error" in lines[-1].lower(), "kept_as=" in lines[-1]) == (True, True)
 
 
 def test_without_hours_there_is_none(child):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 
@@ -15,7 +16,14 @@ from proxy.routing.client.registering import (
     GatewayRegistration,
 )
 from proxy.shm.cluster_page import ClusterPage
-from proxy.shm.gateway_table import DISABLED, REGISTERED_AT, REGISTERED_UNTIL, REGISTRATION
+from proxy.shm.gateway_table import (
+    DISABLED,
+    REGISTERED_AT,
+    REGISTERED_UNTIL,
+    REGISTRATION,
+    GatewayTable,
+)
+from tests.unit.workers.test_live_settings import with_one
 from workers.child import Child
 from workers.gateways import Groups, account_of, groups_of
 from workers.settings.gateways import GatewaySetSettings
@@ -166,6 +174,7 @@ def test_many_are_registered_a_part_at_a_time(make: Callable[[], Keeper]) -> Non
     for row in (keeper.table.find(name.encode()) for name in [*members][1:]):
         keeper.table.put(row, REGISTRATION, REGISTERED), keeper.table.put(row, DISABLED, 1)
     assert [len(keeper.look(many)) for _ in range(3)] == [50, 9, 0], "and so unregistered"
+    assert len(keeper.look(described(gone=True))) == 59, "all that a reload takes away"
 
 
 def test_another_provider_is_registered_at_once_and_the_old_one_left(keeper: Keeper) -> None:
@@ -180,7 +189,10 @@ def test_who_has_the_same_account_stays_registered(keeper: Keeper) -> None:
     assert keeper.look(described(calls=7, weight=2)) == []
 
 
-def test_another_password_is_tried_at_once(keeper: Keeper) -> None:
+def test_another_password_is_tried_as_soon_as_a_worker_hears(keeper: Keeper) -> None:
+    keeper.is_heard = False
+    keeper.look(described(password="y"))
+    keeper.is_heard = True
     assert keeper.look(described(password="y")) == [("sip:us@192.0.2.50", 300)]
 
 
@@ -237,6 +249,20 @@ def test_what_is_no_longer_described_is_unregistered(keeper: Keeper) -> None:
     assert keeper.look(described(gone=True)) == [("sip:us@192.0.2.50", 0)]
     assert keeper.look(described(gone=True)) == []
     assert keeper.look(described()) == [("sip:us@192.0.2.50", 300)]
+
+
+def test_the_first_row_is_as_good_as_any_and_each_node_has_its_own_call_id(
+    child: Child, make: Callable[[], Keeper]
+) -> None:
+    call_ids = set()
+    for node in (1, 2):
+        child.config = with_one(child.config, "node", "id", node)
+        child.tables = replace(child.tables, gateways=GatewayTable.create(None, 1))
+        keeper = make()
+        said = [keeper.look(described(**how)) for how in ({}, {"gone": True}, {})]
+        assert [seconds for ((_, seconds),) in said] == [300, 0, 300]
+        call_ids.add(keeper.said[0].call_id)
+    assert len(call_ids) == 2
 
 
 def test_an_account_is_registered_where_and_as_its_section_says() -> None:

@@ -160,7 +160,7 @@ def test_what_is_full_is_said_once_a_minute_for_the_whole_node(child, lines):
     assert len(lines) == 1
     assert "location table full" in lines[0]
     assert "refused=2 registered=0 removed=0 capacity=1000" in lines[0]
-    alarms.tick(75.0)
+    alarms.tick(70.0)
     assert len(lines) == 2
     assert "refused=58" in lines[1]
     alarms.tick(500.0)
@@ -195,7 +195,7 @@ def test_each_bound_has_its_line(child, lines):
 
 
 def test_others_phones_and_tombstones_stay_as_long_as_the_clusterer_says(child, monkeypatch):
-    monkeypatch.setattr(Config, "replicates", lambda self, content: True)
+    monkeypatch.setattr(Config, "replicates", lambda self, content: content == "location")
     page = ClusterPage.create(None, 7, [], [1], 5)
     child.tables.cluster = page
     for name, origin in ((b"ours@x", 7), (b"theirs@x", 8)):
@@ -308,7 +308,8 @@ def test_phones_that_have_left_make_room_for_others(child, lines, monkeypatch, p
 
 def test_what_a_policy_has_kept_stays_while_other_nodes_may_renew_it(child, tmp_path, pauses):
     records = ScriptRecords.create(str(tmp_path / "a.table"), 100, seed=7)
-    child.tables.scripts, left = {"a": records}, []
+    empty = ScriptRecords.create(str(tmp_path / "b.table"), 100, seed=7)
+    child.tables.scripts, left = {"b": empty, "a": records}, []
     long_ago = time.time_ns() // 1_000_000 - 700_000
     writer = Writer(8, HybridClock(), lambda: long_ago, child.tables.slots.counters(3))
     ScriptTable("a", records, 60, writer).set("key", 1)
@@ -316,7 +317,7 @@ def test_what_a_policy_has_kept_stays_while_other_nodes_may_renew_it(child, tmp_
         child.tables.cluster = ClusterPage.create(None, 7, [], [1], grace_s)
         Sweeper(child).sweep_scripts()
         left.append(records.count)
-    assert (left, len(pauses)) == ([1, 0], 2)
+    assert (left, len(pauses)) == ([1, 0], 4)
 
 
 def test_a_phone_that_somebody_else_writes_is_counted_and_found_again(child, monkeypatch):
@@ -348,7 +349,7 @@ UDP = """   sl  local_address rem_address   st tx_queue rx_queue tr tm->when ret
 
 def test_ticks():
     assert ticks_of(STAT) == Ticks(131, 981)
-    assert ticks_of("") == Ticks(0, 0)
+    assert ticks_of("") == ticks_of("cpu 1 2 3 4") == Ticks(0, 0)
 
 
 def test_the_load_between_two_readings():
@@ -387,7 +388,7 @@ def test_what_waits_in_a_real_socket_is_seen(child):
 def test_what_waits_by_both_families_counts_together(child, tmp_path, monkeypatch):
     (queues := tmp_path / "udp").write_text(UDP)
     monkeypatch.setattr("workers.timekeeper.load.QUEUES", (queues, queues))
-    listen = ListenSettings(udp=(Endpoint("127.0.0.2", 5060),))
+    listen = ListenSettings(udp=(Endpoint("127.0.0.3", 5060), Endpoint("127.0.0.2", 5060)))
     child.config = child.config.model_copy(update={"listen": listen})
     child.tables.pipes.check(b"busy", 0x900, NETWORK, 10_000)
     LoadGauge(child).tick(10.0)
@@ -506,6 +507,10 @@ def test_shares_of_workers_and_of_all(child):
     load.tick(85.0)
     columns = (counters.LOAD_ALL, counters.LOAD1M_ALL, counters.LOAD10M_ALL)
     assert [slots.total(each) for each in columns] == [60, 60 // 60, 100 // 72]
+    slots.release(16), slots.release(17)
+    used[1_003] += 250_000_000
+    load.tick(86.0)
+    assert found()[::3] == [0, 25], "while there is no worker"
 
 
 def test_the_most_that_was_in_use_stays(child):

@@ -82,7 +82,7 @@ def test_what_is_told_twice_or_by_another_node_is_told_once(child, keeper):
 
 
 @pytest.mark.parametrize(("failures", "types"), [(PATIENCE, ["moved"]), (PATIENCE + 1, [])])
-def test_what_happened_waits_for_its_file_but_not_for_ever(child, keeper, failures, types):
+def test_what_happened_waits_for_its_file_but_not_for_ever(child, keeper, lines, failures, types):
     before, keeper = keeper, HistoryKeeper(child)  # a version before still writes there
     child.log.keep(Event(EventKind.MOVED, NOW_MS, ALICE))
     for number in range(failures):
@@ -91,6 +91,7 @@ def test_what_happened_waits_for_its_file_but_not_for_ever(child, keeper, failur
     before.webhook.outbox.close()
     keeper.tick(AGAIN_S * failures, NOW_MS)
     assert [each["type"] for each in told(keeper)] == types
+    assert sum("no events for the webhook reason=" in line for line in lines) == failures
 
 
 def test_a_history_that_cannot_be_had_keeps_the_web_server_waiting_for_a_minute(child, keeper):
@@ -146,6 +147,7 @@ def calls(child, config, log, tmp_path):
     """A server that tracks calls, and writes two variables of each into its record."""
     (folder := tmp_path / "calls").mkdir()
     dialog = {"enabled": True, "cdr_file": str(folder / "cdr"), "cdr_variables": [*NOTED]}
+    dialog["capacity"] = 100
     child.config = Config.model_validate(
         {
             "node": config.node.model_copy(update={"runtime_dir": folder}).model_dump(),
@@ -166,10 +168,10 @@ class Node:
         self.tracker.store.set_time(NOW_MS)
         self.keeper = DialogKeeper(child, self.history)
 
-    def call(self, is_answered=True):
-        call = self.tracker.create(invite(), b"s:1")
+    def call(self, is_answered=True, number=1):
+        call = self.tracker.create(invite(number), b"s:1")
         if is_answered:
-            call.answered(response(200), b"s:2", b"192.0.2.2:5060")
+            call.answered(response(200, number=number), b"s:2", b"192.0.2.2:5060")
         return call
 
     def told(self):
@@ -215,7 +217,9 @@ def test_an_answered_call_is_told_once_and_its_record_is_written(calls, node):
         (True, LATE_MS - 1, EVENTS, [("call_started", 0), ("call_ended", 500)]),
         (True, LATE_MS, EVENTS, [("call_ended", 500)]),  # a look has told of its begin
         (True, 0, ("call_ended",), [("call_ended", 500)]),
+        (True, 0, ("call_started",), [("call_started", 0)]),
         (False, 0, ("call_failed",), [("call_failed", 500)]),
+        (False, -NOW_MS, EVENTS, [("call_failed", 500)]),  # nobody has looked yet
     ],
 )
 def test_a_short_call_waits_until_it_can_be_told(
@@ -270,6 +274,26 @@ def test_a_call_is_told_though_its_writer_died_before_it_noted_the_change(calls,
     assert node.told() == [("call_started", 0)]
 
 
+def test_calls_that_begin_or_end_together_are_all_told(node):
+    """Those of before the first look, and those that follow."""
+    made, found = [], []
+    for turn in range(2):
+        made += [node.call(number=number) for number in (2 * turn, 2 * turn + 1)]
+        node.keeper.follow(float(turn), NOW_MS)
+        found.append(len(node.told()))
+    for call in made:
+        assert call.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    node.keeper.tick(9.0, NOW_MS + 9_000)
+    assert (found, node.told()[4:]) == ([2, 4], [("call_ended", 0)] * 4)
+
+
+def test_a_damaged_record_keeps_no_other_call_from_being_told(node):
+    assert node.tracker.store.table.commit(b"damaged\0a", 0, b"no record", 2**31, 0)
+    node.call()
+    node.keeper.follow(0.0, NOW_MS)
+    assert node.told() == [("call_started", 0)]
+
+
 def test_a_call_whose_end_has_been_told_does_not_begin_once_more(node):
     """Its record stays for the other nodes."""
     assert node.call().end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0, WRITTEN)
@@ -300,7 +324,12 @@ def test_only_what_is_wanted_is_told(child, keeper):
 
 
 def test_events_have_as_much_room_as_the_file_says(child, keeper):
-    assert SMALLEST <= (child.config.node.runtime_dir / WEBHOOK).stat().st_size < 2 * SMALLEST
+    path = child.config.node.runtime_dir / WEBHOOK
+    assert SMALLEST <= path.stat().st_size < 2 * SMALLEST
+    keeper.webhook.outbox.close()
+    child.config = with_one(child.config, "webhook", "queue_bytes", 3 * SMALLEST)
+    HistoryKeeper(child).webhook.tick(0.0)
+    assert 3 * SMALLEST <= path.stat().st_size < 4 * SMALLEST
 
 
 def test_without_a_web_server_there_is_no_file(child, keeper):
