@@ -19,6 +19,7 @@ from proxy.transaction.layer import Outgoing
 from tests.scenarios.world import World
 from tests.shm.shm_family import spawn, wait
 from tests.unit.streams.loop_harness import Workers
+from tests.unit.workers.conftest import is_readable
 from tests.unit.workers.test_event_loop import Caller
 from tests.unit.workers.test_logs import log
 from workers.mailbox import Mailbox
@@ -72,9 +73,9 @@ def test_where_requests_and_answers_go_when_a_connection_has_ended() -> None:
 def test_nobody_hears_that_his_request_goes_on_before_it_does() -> None:
     sending = Sending(TCP)
     both = [(data, sending.address, STREAM_LISTENERS, None) for data in (RESPONSE, REQUEST)]
-    assert sending.sender.take(both, []) == []
+    assert sending.sender.take(both * 2, []) == []
     sending.sender.finish([])
-    assert [data for *_, data in sending.mailbox.inbox.pop(10)] == [REQUEST, RESPONSE]
+    assert [data for *_, data in sending.mailbox.inbox.pop(10)] == [REQUEST] * 2 + [RESPONSE] * 2
 
 
 def test_what_is_no_streams_is_given_back() -> None:
@@ -98,8 +99,11 @@ def test_somebody_is_called_by_a_process_that_is_there() -> None:
     mailboxes = [sending.mailbox, Mailbox.open(1 << 16)]
     streams: Any = SimpleNamespace(flows=sending.sender.flows, mailboxes=mailboxes)
     called = [address_by(address_of(b"192.0.2.77", port), TCP) for port in range(5060, 5160)]
-    StreamSender(streams).take([(REQUEST, each, STREAM_LISTENERS, None) for each in called], [])
+    sender, asleep = StreamSender(streams), [each.inbox.announce_sleep() for each in mailboxes]
+    sender.take([(REQUEST, each, STREAM_LISTENERS, None) for each in called], [])
     assert not any(each.inbox.empty for each in mailboxes), "two share the work"
+    sender.finish([])
+    assert [is_readable(each.eventfd) for each in mailboxes] == asleep == [True, True]
 
 
 def test_an_answer_whose_process_is_gone_with_the_connection_leaves_by_another() -> None:

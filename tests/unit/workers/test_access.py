@@ -212,6 +212,10 @@ def test_a_list_that_changes_while_it_is_read_is_read_again(child, tables, tmp_p
         worker.lists.refresh()
         served.append(worker.serves)
     assert served == [False, True]
+    page.publish(place, [[b"new.example", None, b"0"]])
+    page.arena.put_u64(page._half_at(page._list_at(place), 2) + 8, 0)
+    worker.lists.refresh()
+    assert worker.serves, "until then the one before holds"
 
 
 def test_addresses_and_the_dialplan_hold_for_all_and_one_worker_tells_the_mistakes(
@@ -306,6 +310,9 @@ def test_only_hashes_that_the_users_have_are_offered(child, tables):
         lists.looked(pending)
         wanted = (305.0, True) if status == Status.FAILED else (10.0, False)
         assert (lists.look_at, lists.has_looked) == wanted
+    lists.worker.authentication = None  # the database is there for something else
+    lists.offer()
+    assert len(offered) == 2
 
 
 def test_each_worker_of_each_node_has_nonces_of_its_own(child):

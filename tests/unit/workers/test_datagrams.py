@@ -247,6 +247,18 @@ def test_of_a_banned_flood_only_a_few_are_searched_for_an_emergency(peers, dispa
     assert searched == [bytes(2_048)] * 4
 
 
+def test_a_socket_takes_as_many_as_it_is_told_and_names_its_listener(ours, peers, dispatch):
+    from workers.udp.datagrams import DatagramSocket
+
+    third, asked = DatagramSocket(ours.fd, 2), []
+    third.siblings = SimpleNamespace(takes=lambda listener, *_: asked.append(listener))
+    for _ in range(3):
+        peers[0].sendto(b"REGISTER", port_of(ours))
+    assert (third.receive(dispatch, 0, 0, [], 2), asked) == (2, [2, 2])
+    del third
+    assert ours.discard() == 1, "the descriptor is not its own to close"
+
+
 def test_a_backlog_spreads(ours, peers, dispatch, inboxes):
     register = of_the_other(b"REGISTER sip:a")
     for _ in range(4 * 64):

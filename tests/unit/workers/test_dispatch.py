@@ -47,7 +47,8 @@ class Post:
 
     def precede(self, listeners: tuple[int, ...] = (3, 0, -1)) -> None:
         elder = Predecessor(BEFORE, self.kept, self.before, listeners)
-        self.dispatch.precede([elder])
+        eldest = Predecessor(BEFORE + 1, DrainingCalls.create(), self.before, ())  # keeps none
+        self.dispatch.precede([eldest, elder])
 
     def gets(self, data: bytes, listener: int = 0) -> int:
         """Which place gets a datagram that came in by a listener."""
@@ -220,7 +221,7 @@ def test_what_nobody_waits_for_any_more_is_not_sent(child):
 
 
 def test_who_has_handed_over_keeps_the_calls_it_has_sent_requests_in_until_they_end():
-    kept, live = DrainingCalls.create(), {5}
+    kept, live = DrainingCalls.create(), {5, 6}
     layer: Any = SimpleNamespace(calls=lambda: set(live))
     publisher = DrainingPublisher(kept, layer)
     texts = [b"BYE sip:a SIP/2.0\r\nCall-ID: %b\r\n\r\n" % name for name in (b"x", b"y")]
@@ -228,7 +229,7 @@ def test_who_has_handed_over_keeps_the_calls_it_has_sent_requests_in_until_they_
     publisher.note([(text, None, 0, SimpleNamespace(call=call)) for text, call in sent])
     publisher.note([(texts[1], None, 0, None)])
     calls = 5, 7, *map(call_id_hash, texts)
-    assert [kept.has(call) for call in calls] == [True, True, True, False]
+    assert [kept.has(call) for call in (6, *calls)] == [True, True, True, True, False]
     live.symmetric_difference_update({5, 7})
     publisher.sweep()
     assert [kept.has(call) for call in calls] == [False, True, False, False]

@@ -68,9 +68,9 @@ def test_what_fails_when_time_passes_costs_no_more(loop, world):
     def fail(now: float) -> None:
         raise RuntimeError("late")
 
-    loop.waits.append(fail)
+    loop.waits.extend([float, float, fail])
     loop.each_second.append(lambda: told.append("second"))
-    for now in (10.0, 10.5, 11.0):
+    for now in (10.0, 10.04, 10.06, 11.0):
         loop.let_time_pass(now)
     assert told == ["second", "second"]
     assert [event[1] for event in world.log.events] == ["internal error"] * 3
@@ -115,8 +115,8 @@ def test_what_could_not_leave_is_told_with_the_reason(loop, world):
 
 
 def test_only_others_events_are_told(loop):
-    mine, other = ((fd, select.EPOLLIN) for fd in (loop.wake_fd, loop.wake_fd + 1))
-    assert loop.rest(lambda timeout, most: [mine, other]) == [other]
+    mine, *others = ((loop.wake_fd + n, select.EPOLLIN) for n in range(3))
+    assert loop.rest(lambda timeout, most: [mine, *others]) == others
     assert loop.counters.get(ids.INBOX_WAKEUPS) == 1
 
 
@@ -135,7 +135,9 @@ def test_only_sockets_with_something_in_them_are_read(loop):
     assert (first.reads, second.reads) == (1, 2)
     loop.take()
     assert (first.reads, second.reads) == (2, 3), "who has not slept does not know"
-    assert loop.counters.get(ids.RECEIVED_DATAGRAMS) == 5
+    loop.rest(lambda timeout, most: [(one, select.EPOLLIN), (other, select.EPOLLIN)])
+    loop.take()
+    assert (first.reads, second.reads, loop.counters.get(ids.RECEIVED_DATAGRAMS)) == (3, 4, 7)
 
 
 def test_a_neighbours_datagrams_are_taken_in_when_epoll_tells_of_them(loop):
@@ -147,6 +149,7 @@ def test_a_neighbours_datagrams_are_taken_in_when_epoll_tells_of_them(loop):
     loop.take(), loop.take()
     columns = ids.NEIGHBOUR_DATAGRAMS, ids.RECEIVED_DATAGRAMS, ids.TURNS
     assert [loop.counters.get(each) for each in columns] == [7, 8, 1]
+    assert loop.neighbours[fds[0]].most_ns == loop.by_descriptor[fds[2]].most_ns > 0
 
 
 def test_a_successor_looks_at_when_its_predecessor_was_awake(loop, world):
@@ -254,28 +257,24 @@ def test_what_has_come_together_is_answered_together(loop):
     assert asked.sent == [17]
 
 
-class Laborious(Queued):
-    """What takes three milliseconds of work a loop."""
-
-    def receive(
-        self, dispatch: object, now_ns: int, most_ns: int, batch: list[object], limit: int
-    ) -> int:
-        until = time.thread_time() + 0.003
-        while time.thread_time() < until:
-            pass
-        return super().receive(dispatch, now_ns, most_ns, batch, limit)
-
-
-def test_when_each_takes_long_fewer_are_taken_in_at_a_time(loop):
-    loop.reading.append(Laborious(1_000))  # type: ignore[arg-type]
-    assert loop.most == BATCH
-    for _ in range(5):
+def test_a_batch_halves_after_a_long_turn_and_doubles_after_a_quick_one(loop, monkeypatch):
+    """What the process has done before there was a queue does not count."""
+    worked, found = [5.0], []
+    monkeypatch.setattr(time, "thread_time", lambda: worked[0])
+    loop.reading.append(Queued(1_000))  # type: ignore[arg-type]
+    for took_ms in (9, 3, 3, 1, 0.4, 3, 3, 3):
+        worked[0] += took_ms / 1_000
         assert loop.take()
-    assert loop.most == FEWEST
-    loop.reading[0] = Queued(1_000, 1)  # type: ignore[call-overload]
-    for _ in range(3):
-        assert not loop.take()
-    assert loop.most == BATCH
+        found.append(loop.most)
+    assert found == [BATCH, 32, 16, 16, 32, 16, FEWEST, FEWEST]
+    loop.reading.clear()
+    for _ in range(FEWEST + 1):
+        loop.inbox.push(0, PEER.sockaddr, time.time_ns(), b"\r\n")
+    loop.take()
+    assert (loop.counters.get(ids.HANDED_IN), loop.standing_ns > 0) == (FEWEST, True)
+    for most in (32, BATCH, BATCH):
+        worked[0] += 1.0
+        assert (loop.take(), loop.most) == (False, most)
 
 
 def test_a_queue_that_stands_is_told_to_the_shedder(loop, world):
@@ -415,7 +414,7 @@ class Clumsy(TransactionUser):
         raise RuntimeError("of ours")
 
 
-def test_each_listeners_messages_leave_by_its_own_socket(loop):
+def test_each_listeners_messages_leave_by_its_own_socket(loop, world):
     """And who waits for an answer to what could not leave is told at once, whoever else fails."""
     senders: Any = {0: Sender(), 3: Sender()}
     loop.senders.update(senders)
@@ -423,13 +422,15 @@ def test_each_listeners_messages_leave_by_its_own_socket(loop):
     caller, nobody = Caller(), address_of(b"192.0.2.9", 5060)
     loop.layer.outbox = [(b"to 0", PEER, 0, None), (b"to 3", PEER, 3, None)]
     senders[3].refusal = errno.EMSGSIZE
-    assert loop.reason_unsent(nobody, 3) == "Message too long"
+    loop.layer.send(b"x" * 999, nobody, 3)
     loop.layer.send_request(b"z9hG4bKw", "OPTIONS", QUESTION % 2, nobody, 0, Clumsy(), 0.0)
     loop.layer.send_request(b"z9hG4bKx", "OPTIONS", QUESTION % 1, nobody, 3, caller, 0.0)
     loop.flush()
     assert [each.sent for each in senders.values()] == [[b"to 0"], [b"to 3"]]
     assert (caller.failures, loop.counters.get(ids.INTERNAL_ERRORS)) == (1, 1)
     assert loop.counters.get(ids.SENT_DATAGRAMS) == 2
+    told = [each[2] for each in world.log.events if each[1] == "send failed"]
+    assert (told[1]["message"], told[1]["reason"]) == (b"x" * 80, "Message too long")
 
 
 def test_who_learns_hears_its_own_node_and_keeps_what_is_for_later(loop):

@@ -76,6 +76,14 @@ def test_it_pings_its_share_until_it_has_handed_over(office):
     assert office.pinged() == 0
 
 
+def test_two_workers_ping_each_phone_once_between_them(office):
+    found = []
+    for office.child.index in (0, 1):
+        office.pinged()
+        found.append(office.pinged())
+    assert (sum(found), 0 in found) == (PHONES, False)
+
+
 def test_who_is_alone_in_a_later_place_pings_all_by_the_listeners_and_rules_of_now(office):
     tables, worker, office.child.index = office.child.tables, office.world.worker, 1
     tables.places.order(0, WorkerCommand.GONE)

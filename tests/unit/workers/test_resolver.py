@@ -23,7 +23,7 @@ from pycares import Channel
 from loadtests.machine.ports import free_port
 from proxy.constants import TCP, UDP
 from proxy.errors import ConfigError
-from proxy.routing.next_hop.dns_cache import DnsAnswer, DnsCache, Naptr
+from proxy.routing.next_hop.dns_cache import DnsAnswer, DnsCache, Naptr, Srv
 from proxy.routing.next_hop.locate import Located
 from tests.unit.workers.conftest import is_readable
 from workers.udp.resolver import (
@@ -280,7 +280,7 @@ def test_a_name_that_appears_is_found_within_a_minute(loop, server):
 def test_short_names_are_those_of_the_search_list(server, tmp_path, make_loop, monkeypatch):
     conf = tmp_path / "resolv.conf"
     conf.write_text(
-        "domain old.example\n\nsearch Lan.example. no..name far.example\n"
+        "domain old.example\n\nsearch Lan.example. no..name far.example last.example\n"
         "options ndots:2 ndots:x\noptions timeo:1\n# ndots:1\n"
     )
     host, port = server.address.split(":")
@@ -288,6 +288,7 @@ def test_short_names_are_those_of_the_search_list(server, tmp_path, make_loop, m
     monkeypatch.setattr("pycares.Channel", lambda **given: Channel(**(given | named)))
     server.zone = {
         ("near", "A"): ["192.0.2.9"],
+        ("third.last.example", "A"): ["192.0.2.10"],
         ("near.lan.example", "A"): ["192.0.2.1"],
         ("lost.far.example", "A"): ["192.0.2.7"],
         ("near.far.example", "A"): ["192.0.2.2"],
@@ -298,7 +299,7 @@ def test_short_names_are_those_of_the_search_list(server, tmp_path, make_loop, m
         ("gw.far.west.lan.example", "A"): ["192.0.2.8"],
     }
     loop = make_loop(servers_file=str(conf))
-    for name, host in ((b"near", 1), (b"GW", 3), (b"gw.east", 4), (b"gw.west", 5)):
+    for name, host in ((b"near", 1), (b"GW", 3), (b"gw.east", 4), (b"gw.west", 5), (b"third", 10)):
         assert loop.resolve(name) == [b"192.0.2.%d:5060" % host]
     assert [loop.resolve(name) for name in (b"gw.", b"gw.far.west")] == [[], []]
     assert loop.resolve(b"none") == []
@@ -342,7 +343,12 @@ def test_what_is_known_of_a_name_holds_as_long_as_each_part_of_it():
         assert make_answer("A", found, None).ttl == wanted
 
 
-def test_a_naptr_record_is_taken_whole():
+def test_each_record_is_taken_whole():
+    hosts = [SimpleNamespace(host=f"192.0.2.{n}", ttl=7) for n in range(3)]
+    assert make_answer("A", hosts, None).records == (b"192.0.2.0", b"192.0.2.1", b"192.0.2.2")
+    assert make_answer("A", [], None) == DnsAnswer(failed=False)
+    place = SimpleNamespace(priority=1, weight=2, port=3, host="Gw.Example.", ttl=7)
+    assert make_answer("SRV", [place], None) == DnsAnswer((Srv(1, 2, 3, b"gw.example"),), 7)
     texts = {"flags": "s", "service": "sip+d2t", "regex": "!a!B!", "replacement": "_Sip.Example."}
     found = make_answer("NAPTR", [SimpleNamespace(order=1, preference=2, ttl=7, **texts)], None)
     assert found == DnsAnswer((Naptr(1, 2, b"S", b"SIP+D2T", b"!a!B!", b"_sip.example"),), 7)
@@ -351,8 +357,10 @@ def test_a_naptr_record_is_taken_whole():
 def test_a_search_list_is_bounded_and_nonsense_in_it_passed_over(tmp_path):
     conf, names = tmp_path / "resolv.conf", tuple(b"d%d" % n for n in range(17))
     assert read_search(str(conf)) == ((), 1)
-    conf.write_bytes(b"options ndots:x ndots:3\nsearch " + b" ".join(names))
+    conf.write_bytes(b"options rotate ndots:x ndots:3\nsearch " + b" ".join(names))
     assert read_search(str(conf)) == (names[:16], 3)
+    conf.write_bytes(b"search old.example\ndomain lan.example")
+    assert read_search(str(conf)) == ((b"lan.example",), 1)
 
 
 def test_the_transport_that_a_target_names_is_the_one_of_its_addresses(make_loop, server):
@@ -374,6 +382,15 @@ def test_a_search_ends_after_five_times_as_long_as_a_question(server, make_loop)
     assert [len(located.targets) for located in loop.found] == [0, 0, 1]
     assert loop.resolve(b"h.example", 5060) == [b"192.0.2.1:5060"]
     assert (loop.resolver.queries, loop.resolver.slow) == (1, 1)
+
+
+def test_all_searches_that_are_late_end_at_once(make_loop):
+    loop = make_loop(timeout=30.0)
+    for name in (b"a.example", b"b.example"):
+        loop.resolver.resolve(name, 5060, b"", loop.found.append)
+    loop.clock.ahead = 30.0
+    loop.resolver.expire()
+    assert [located.failure for located in loop.found] == ["DNS does not answer"] * 2
 
 
 def test_many_who_want_the_same_ask_once(loop, server):
@@ -411,6 +428,9 @@ def test_what_is_remembered_is_found_however_many_questions_are_open(server, mak
     assert loop.resolve(b"gw.example", 5070) == [b"192.0.2.1:5070"]
     assert (loop.resolve(b"gw.example"), loop.failure) == ([], "too many DNS questions are open")
     assert (loop.resolver.refused, loop.resolver.outstanding) == (1, 2)
+    loop.clock.ahead = 31.0  # that it has no IPv6 address is forgotten, its IPv4 address is not
+    loop.resolver.resolve(b"gw.example", 5060, b"", loop.found.append)
+    assert (loop.resolver.refused, loop.resolver.outstanding) == (2, 2)
 
 
 def test_no_question_for_what_is_known(server, tmp_path, make_loop):
@@ -518,9 +538,10 @@ def test_closing_answers_everybody_and_lets_go_of_the_sockets(server, make_loop)
     loop.resolver.close()
     assert len(loop.found) == 5
     assert all(located.failure for located in loop.found)
-    assert not loop.watched
+    assert (loop.watched, loop.resolver.outstanding) == (set(), 0)
     loop.resolver.resolve(b"h.example", 5060, b"", loop.found.append)
     assert [located.failure != "" for located in loop.found] == [True] * 6, "at once"
+    assert loop.resolver.refused == 1
 
 
 def test_callbacks_stay_in_the_callers_thread(loop, server):
@@ -575,6 +596,11 @@ def test_nameservers(texts, expected):
 def test_bad_nameservers(texts):
     with pytest.raises(ConfigError):
         parse_nameservers(texts)
+
+
+def test_each_bad_nameserver_is_named():
+    with pytest.raises(ConfigError, match=r"(?s)'one'.*'other'"):
+        parse_nameservers(["one", "192.0.2.53", "other"])
 
 
 def test_no_hosts_file_no_names(tmp_path):

@@ -106,6 +106,13 @@ def test_an_answer_is_remembered_for_some_seconds():
     assert len(ruler.ways._known) <= DESTINATIONS
 
 
+def test_an_address_that_comes_to_this_machine_leads_somewhere_within_seconds():
+    now, machines = [0.0], iter([machine({"10.0.0.5": 2}), machine(INTERFACES)])
+    listeners = dict(enumerate(LISTENERS))
+    ways = ListenerRoutes(listeners, lambda _: KernelRoute(2), machines.__next__, lambda: now[0])
+    assert [ways(LISTENERS[1]) for now[0] in (0.0, 10.0)] == [0b001, 0b101]
+
+
 def test_one_listener_needs_no_routes():
     assert routes_of(LISTENERS[:1]) is None
     assert routes_of([LISTENERS[0], LISTENERS[3]]) is None
@@ -124,9 +131,9 @@ def test_listeners_of_streams_have_their_own_numbers():
 
 def test_answers_about_routes():
     route = struct.pack("=BBBBBBBBI", 2, 32, 0, 0, 254, 0, 0, 1, 0)
-    out = struct.pack("=HHI", 8, 4, 7) + struct.pack("=HH4B", 8, 7, 10, 0, 0, 5)
+    out = struct.pack("=HHI", 8, 4, 70_000) + struct.pack("=HH4B", 8, 7, 10, 0, 0, 5)
     head = struct.pack("=IHHII", 16 + len(route) + len(out), 24, 0, 0, 0)
-    assert way_in(head + route + out) == KernelRoute(7, ipaddress.ip_address("10.0.0.5"))
+    assert way_in(head + route + out) == KernelRoute(70_000, ipaddress.ip_address("10.0.0.5"))
     assert way_in(head + route) == KernelRoute()
     assert way_in(message(2, route + out)) == KernelRoute(), "an error repeats the question"
     v6 = ipaddress.ip_address("2001:db8::5")

@@ -104,6 +104,13 @@ def test_a_response_is_known_by_the_via_of_its_listener_and_passed_on_with_that(
     assert node.gets(b"SIP/2.0 200 " + b"1;" * 40) == node.gets(b"SIP/2.0 200 1" + b"1;" * 40) == 0
 
 
+def test_a_node_of_two_digits_knows_the_vias_of_others(node):
+    node.world.worker.identity = Identity(node.world.listeners, (), node=12)
+    node.siblings.own = 12
+    node.siblings.learn_vias()
+    assert node.gets(b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 192.0.2.100:5060;node=3;branch=z9") == 3
+
+
 def test_the_via_says_who_has_sent_a_request(node):
     assert node.world.worker.identity.vias == (b"Via: SIP/2.0/UDP 192.0.2.100:5060;node=2;branch=",)
 
@@ -148,6 +155,14 @@ def test_who_has_the_call_gets_later_invites_and_their_acks(node):
     bob = node.flow.phones["bob"]
     assert node.gets(bob.in_dialog("ACK", cseq=first)) == 1, "he has numbers of his own"
     assert node.gets(alice.in_dialog("INVITE", cseq=first)) == 1
+
+
+def test_the_ack_that_begins_a_call_stays_whatever_its_number(node):
+    alice = node.flow.phones["alice"]
+    alice.cseq = 70_000
+    node.flow.run(["invite alice bob", "reply bob 200", "ack alice"])
+    ack = alice.sent_before("ACK")
+    assert (parse(ack).cseq > 0xFFFF, node.gets(ack)) == (True, 0)
 
 
 def test_a_cancel_waits_for_the_news_of_its_call(node):
@@ -242,6 +257,11 @@ def test_an_invite_and_its_cancel_go_where_a_policy_waits(node):
     assert node.gets(alice.request("INVITE", "sip:bob@example.com")) == 0
 
 
+def test_a_call_that_is_set_up_counts_for_more_than_who_has_asked_for_its_password(node):
+    password = b'\r\nProxy-Authorization: Digest nonce="%b"\r\n' % made_by(b"0003")
+    assert node.gets(node.flow.phones["alice"].cancel().replace(b"\r\n", password, 1)) == 1
+
+
 def test_a_reload_forgets_no_invite_and_knows_the_new_via(node):
     alice, before = node.flow.phones["alice"], node.siblings
     before.hear(b"\1\0" + alice.request("INVITE", "sip:bob@example.com"))
@@ -284,6 +304,7 @@ def test_an_answer_that_another_node_got_ends_the_repetitions(node):
     node.flow.run(["request alice MESSAGE sip:bob@example.com"])
     bob = node.flow.phones["bob"]
     node.siblings.hear(b"\1\0" + bob.reply(200, "MESSAGE"))
+    assert node.siblings.elsewhere == {}
     (answer,) = node.world.collect()
     assert (answer.to, answer.message.status) == (node.flow.phones["alice"].at, 200)
     assert node.flow.run(["wait 40"]) == []

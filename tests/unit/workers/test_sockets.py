@@ -521,6 +521,19 @@ def test_filters_follow_a_pressure_that_eases_and_count_for_all_sockets_that_are
     assert counters.get(SHED_UNREAD) == 6
 
 
+def test_each_socket_gets_the_filter_and_loses_it_when_the_pressure_is_over(ours):
+    sent, found = [request(b"REGISTER", 1)], []
+    shedder: Any = SimpleNamespace(salt=SALT, threshold=lambda kind: 65_536, unread=int)
+    counters = ProcessTable.create(None, 1, measures.COLUMNS).counters(0)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as first:
+        reading: Any = [Counting(first), Counting(ours)]
+        early = SocketFilter(shedder, lambda: reading, counters, KeptLog())  # type: ignore[arg-type]
+        for now, shedder.silent in ((1.0, 1.0), (2.0, 0.0)):
+            early.follow(now)
+            found.append(passed(ours, sent))
+    assert found == [[], sent]
+
+
 def test_no_descriptor_is_taken_away(ours, shedder):
     counters = ProcessTable.create(None, 1, measures.COLUMNS).counters(0)
     early = SocketFilter(shedder, lambda: [Counting(ours)], counters, KeptLog())  # type: ignore

@@ -113,9 +113,12 @@ def test_a_worker_copies_what_is_traced_by_now(child):
     traces.write(encode([all_of_it]))
     v6 = address_of(b"2001:db8::1", 5060)
     for listener, shown in ((SERVER, SERVER), (v6, v6), (address_by(SERVER, TLS), SERVER)):
-        worker.identity = SimpleNamespace(listeners=[listener])  # as a reload makes it
+        worker.identity = SimpleNamespace(listeners=[PHONE, listener])  # as a reload makes it
         follower.look()
-        traffic.received([(0, PHONE.sockaddr, MOMENT_NS, BYE)])
+        tap = traffic.tap
+        follower.look()
+        assert traffic.tap is tap, "nothing has changed since"
+        traffic.received([(1, PHONE.sockaddr, MOMENT_NS, BYE)])
         ((_, way, _, _),) = child.tables.traced.pop(9)
         assert way == shown.sockaddr + PHONE.sockaddr
 

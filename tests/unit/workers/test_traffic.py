@@ -90,9 +90,9 @@ def test_a_batch_is_counted_and_its_time_entered(counters):
 
 def test_the_last_column_is_the_last(counters):
     traffic = Traffic(counters)
-    traffic.received([(0, b"", 0, b"SIP/2.0 699 No\r\n")])
+    traffic.received([(0, b"", 0, b"SIP/2.0 699 No\r\n"), (0, b"", 0, b"SIP/2.0 200 ")])
     traffic.settle(10**13, 0)
-    assert counters.get(measures.COLUMNS - 1) == 10**10
+    assert counters.get(measures.COLUMNS - 1) == 2 * 10**10
 
 
 # -- What the parts of a worker count reaches its counters ----------------------------------------

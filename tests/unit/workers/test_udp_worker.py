@@ -21,7 +21,7 @@ import pytest
 from loadtests.nodes.servers import wait_for
 from loadtests.phones.wire import register
 from proxy.cluster.destinations import Destinations
-from proxy.constants import STREAM_LISTENERS, TCP
+from proxy.constants import STREAM_LISTENERS, TCP, TLS, UDP
 from proxy.dialog.layout import LEG_LOST
 from proxy.errors import ConfigError
 from proxy.gateways.gateway import GatewayEntry
@@ -34,14 +34,17 @@ from proxy.routing.joints.resuming import resume
 from proxy.routing.kept_requests import Row
 from proxy.routing.questions.http_lookup import HttpQuestion
 from proxy.routing.questions.pending import Pending
+from proxy.routing.signing.signer import Signer
 from proxy.shm.changes import READERS
 from proxy.shm.cluster_page import ClusterPage
 from proxy.shm.gateway_table import DOWN
+from proxy.shm.table_ids import READER_STORAGE
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase, WorkerTable
 from proxy.sip.address import Address, address_by
 from proxy.sip.digest_algorithms import MD5
 from proxy.sip.message import parse
 from proxy.sip.scanner import call_id_hash, hash_call_id
+from proxy.sip.uri import parse_uri
 from proxy.storage.kinds import Kind, Status, decode_question
 from proxy.transaction.states import State
 from tests.scenarios.telephone import Telephone
@@ -72,6 +75,7 @@ from workers.udp.neighbours import ALONE, GATHERED, SINGLE, Neighbours, helps
 from workers.udp.process import (
     MOST_WAITING,
     UdpWorker,
+    datagram_sockets,
     first_script,
     lookups_of,
     resolver_of,
@@ -98,6 +102,20 @@ def test_the_resolver_asks_for_what_listeners_can_reach(listeners, asked, child)
             server.handle()
         resolver.close()
     assert sorted(kind for _, kind in server.asked) == asked
+
+
+def test_the_resolver_knows_each_name_server_and_each_transport(child):
+    child.config = with_one(child.config, "resolver", "nameservers", ["127.0.0.2", "127.0.0.3"])
+    child.streams = SimpleNamespace(addresses=[address_by(V4, each) for each in (TLS, TCP)])
+    resolver = resolver_of(child, lambda fd, readable, writable: None)
+    assert resolver._servers == ["127.0.0.2", "127.0.0.3"]
+    assert resolver._transports == (UDP, TCP, TLS)
+
+
+def test_the_name_of_the_machine_is_ours(child, monkeypatch):
+    monkeypatch.setattr(socket, "gethostname", lambda: "Edge.example.net")
+    child.listeners = [V4]
+    assert identity_of(child).is_ours(parse_uri(b"sip:edge.example.net"))
 
 
 def test_the_registrar_follows_its_settings(child):
@@ -247,7 +265,8 @@ def test_the_first_worker_refuses_a_policy_that_forgets_an_await(child, tmp_path
 
 
 @pytest.mark.parametrize(
-    ("command", "serves"), [(WorkerCommand.SERVE, True), (WorkerCommand.LEAVE, False)]
+    ("command", "serves"),
+    [(WorkerCommand.SERVE, True), (WorkerCommand.REFUSE, True), (WorkerCommand.LEAVE, False)],
 )
 def test_who_is_ready_stands_by_until_it_is_told_more(child, tmp_path, command, serves):
     with office_with(child, tmp_path / "own") as office:
@@ -293,13 +312,14 @@ def test_who_came_later_in_the_place_of_a_predecessor_is_none():
     lifecycle.predecessors = [SimpleNamespace(place=0)]  # type: ignore[list-item]
     lifecycle.loop = SimpleNamespace(dispatch=dispatch)  # type: ignore[assignment]
     lifecycle.notice()
-    places.order(0, WorkerCommand.GONE)
-    lifecycle.notice()
+    for order in (WorkerCommand.CLOSE, WorkerCommand.GONE):
+        places.order(0, order)
+        lifecycle.notice()
     for generation in (2, 3):
         places.enter(0, generation, WorkerCommand.DRAIN)
         lifecycle.notice()
     places.arena.close()
-    assert found == [1, 0, 0, 0]
+    assert found == [1, 0, 0, 0, 0]
 
 
 def test_answered_calls_are_no_unfinished_work():
@@ -367,14 +387,14 @@ def test_epoll_tells_of_a_neighbours_datagram_only_while_it_is_watched(pair):
     turn: Any = SimpleNamespace(
         counters=counters, neighbours={}, lent=[], guard="guard", sockets=[own]
     )
-    borrowed: Any = SimpleNamespace(fd=ours.fileno(), guard=None)
+    quiet, borrowed = (SimpleNamespace(fd=each.fileno(), guard=None) for each in (theirs, ours))
     with select.epoll() as poller:
-        neighbours = Neighbours([borrowed], turn, poller)
+        neighbours = Neighbours([quiet, borrowed], turn, poller)
         theirs.send(b"one")
         assert poller.poll(0) == []
         neighbours.attend(serves=True)
         assert [fd for fd, _ in poller.poll(0)] == [borrowed.fd]
-        assert turn.neighbours == {borrowed.fd: borrowed}
+        assert turn.neighbours == {quiet.fd: quiet, borrowed.fd: borrowed}
         assert wakes_only_one(poller, borrowed.fd)
         assert (borrowed.guard, borrowed.siblings) == ("guard", "siblings")
 
@@ -454,8 +474,9 @@ def test_a_worker_begins_with_what_a_dead_one_has_left_at_any_listener(child, tm
         worker, own, slept = office.worker, office.phone.getsockname()[1], []
         child.tables.shards.spread([0])
         office.phone.connect(("127.0.0.1", child.listeners[1].port))
-        request, phone = register("u", own, domain="example.com"), Address.parse(b"127.0.0.1", own)
-        for number, left in enumerate((60, -1)):
+        phone = Address.parse(b"127.0.0.1", own)
+        for number, left in enumerate((60, 60, -1)):
+            request = register(f"u{number}", own, domain="example.com")
             row = Row(int(time.time()) + left, 7, 2**31 - 1, 1, phone.sockaddr, request)
             assert worker.kept._write(b"%016d" % number, row.binding())
         worker.learn = lambda: slept.append(worker.layer.outbox.copy())
@@ -467,7 +488,8 @@ def test_a_worker_begins_with_what_a_dead_one_has_left_at_any_listener(child, tm
         worker.poller = SimpleNamespace(register=lambda *_: None, poll=poll)
         worker.rest_s = lambda: 0.005
         assert (worker.serve(), slept) == (0, [[], 0.005])
-        assert (parse(office.phone.recv(4_096)).status, worker.kept.table.count) == (200, 1)
+        answers = [parse(office.phone.recv(4_096)).status for _ in range(2)]
+        assert (answers, worker.kept.table.count) == ([200, 200], 2)
 
 
 def test_what_waits_at_another_node_runs_out_by_the_tag_of_the_phones(child, tmp_path):
@@ -531,11 +553,15 @@ def office_with(
 
 
 def test_a_phone_that_the_database_keeps_waiting_is_refused_in_time(child, tmp_path):
-    storage = {"mode": "single-instance-sql-write-through", "wait_seconds": 0.1}
+    storage = {"mode": "single-instance-sql-write-through", "wait_seconds": 0.1, "parked": 77}
     sections = {"storage": storage, "nat": {"ping": 0}, "registrar": {"retry_after": 0}}
     with office_with(child, tmp_path / "own", **sections) as office:
         worker = office.worker.worker
         assert worker.internal_messages[InternalMessage.DURABLE] == worker.delayed_answers.release
+        parked = worker.delayed_answers
+        assert (parked.reader, parked.wait_s, parked.limit) == (READER_STORAGE, 0.1, 77)
+        parked.counters.add(INBOX_FULL, 1)
+        assert worker.counters.get(INBOX_FULL) == 1, "in its own row"
         assert office.ask() == []
         office.worker.worker.set_time(time.monotonic() + 2.0, time.time_ns() // 1_000_000)
         assert office.worker.rest_s() == IDLE_SECONDS
@@ -550,14 +576,15 @@ def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
         first = office.worker.worker
         assert (first.kept.process, first.database is not None) == (os.getpid(), True)
         assert (first.waker is not None, first.timer_c) == (True, 500.0)
-    with office_with(child, tmp_path / "two", storage=storage, nat={"ping": 0}) as office:
+        assert (first.homes, first.signer.key0) == (None, Signer(child.secret).key0)
+    sections = {"storage": storage, "nat": {"ping": 0}, "registrar": {"retry_after": 12}}
+    with office_with(child, tmp_path / "two", **sections) as office:
         worker = office.worker.worker
         assert (worker.waker, worker.remote.expire in office.worker.loop.waits) == (None, True)
+        worker.set_time(time.monotonic() + 2.0, worker.wall_ms)
         assert office.worker.rest_s() == IDLE_SECONDS
         assert worker.registrar.table is not child.tables.location
-        assert (
-            worker.remote.retry_after == b"Retry-After: %d\r\n" % child.config.registrar.retry_after
-        )
+        assert worker.remote.retry_after == b"Retry-After: 12\r\n"
         assert office.worker.questions.number >> 16 == os.getpid(), "no predecessor's answers"
         assert worker.shedder.salt != first.shedder.salt, "what one refuses another may take"
 
@@ -570,11 +597,31 @@ def test_a_worker_of_a_cluster_knows_other_sites_and_who_else_has_its_address(ch
         assert (worker.homes.others, [*worker.toolbox.tables]) == ({3: b"10.1.0.10:5060"}, ["kept"])
         assert [each.siblings.tell for each in sockets] == [worker.tell_nodes] * 2
         assert wakes_only_one(office.worker.poller, sockets[1].fd)
+        assert worker.nat_pings.cluster is child.tables.cluster is not None
+        siblings = sockets[0].siblings
+        child.prepare(child)()
+        assert sockets[1].siblings is siblings, "a reload forgets nothing that others have told"
         by_tcp = address_by(V4, TCP)
         child.listeners[1] = Address.parse(b"192.0.2.1", 5060)
         listener = SimpleNamespace(advertised=by_tcp)
         child.streams = SimpleNamespace(addresses=(by_tcp,), listeners=[listener])
-        assert identity_of(child).ways(V4) == 1 | 1 << STREAM_LISTENERS
+        identity = identity_of(child)
+        assert (identity.ways(V4), identity.streams) == (1 | 1 << STREAM_LISTENERS, (by_tcp,))
+
+
+def test_a_worker_in_a_later_place_has_the_inbox_the_bell_and_the_calls_of_that(child, tmp_path):
+    with office_with(child, tmp_path / "own", 2) as office:
+        child.index, child.predecessors = 1, {0: (0, 1), 1: (1, 0)}
+        child.inbox_eventfds[1] = 99_999
+        child.tables.shards.spread([1])
+        child.tables.inbox(1).push(0, V4.sockaddr, 0, b"\r\n")
+        second = UdpWorker(child)
+        assert (second.loop.wake_fd, second.loop.inbox.empty) == (99_999, False)
+        assert second.loop.dispatch.owns(b"any")
+        assert [each.listeners for each in second.lifecycle.predecessors] == [(0, 1), (1, 0)]
+        one, other = (each.fd for each in office.worker.loop.sockets)
+        both = [(each.fd, each.listener) for each in datagram_sockets([[], [one, other]])]
+        assert both == [(one, 1), (other, 1)], "as when there are fewer workers than before"
 
 
 def test_a_web_servers_answer_finds_the_worker_and_the_question(child, tmp_path):
@@ -633,8 +680,10 @@ def test_no_reload_offers_a_hash_that_no_user_has(child, tmp_path):
     with office_with(child, tmp_path / "own", storage=storage, auth={"enabled": True}) as office:
         answer = SimpleNamespace(status=Status.ANSWERED, rows=[[b"0", b"0"]])
         office.worker.access.looked(SimpleNamespace(result=answer))
+        nonces = office.worker.worker.authentication.nonces
         child.prepare(child)()
         assert office.worker.worker.authentication.offered == (MD5,)
+        assert office.worker.worker.authentication.nonces is nonces, "nor gives a nonce twice"
 
 
 def test_of_two_readings_of_a_list_the_later_one_holds(child, tmp_path):
@@ -649,7 +698,8 @@ def test_of_two_readings_of_a_list_the_later_one_holds(child, tmp_path):
             worker.layer.timers.fire_due(worker.now + step)
         assert child.tables.access.lists.read(DOMAINS)[1] == []
         rows = [[b"%d.example" % n, None, b"0"] for n in range(ROWS_OF_A_STEP + 1)]
-        deque(lists.publish(DOMAINS, rows))
+        steps = lists.publish(DOMAINS, rows)
+        next(steps), deque(lists.publish(ADDRESSES, [])), deque(steps)  # another list is no rival
         assert child.tables.access.lists.read(DOMAINS)[1] == rows
 
 
@@ -698,6 +748,11 @@ def test_gateways_and_engines_of_tables_are_used_a_second_after_they_are_publish
         child.tables.gateways.publish(1)
         office.worker.loop.let_time_pass(worker.now + 1.0)
         assert (office.worker.gateways.is_complete, child.tables.gateways.loads) == (True, 0)
+        config, groups = child.config, child.config.gateways
+        for more, is_complete in (({}, True), ({**groups, "new": groups["out"]}, False)):
+            child.config = config.model_copy(update={"gateways": more})
+            assert office.worker.gateways.is_complete == is_complete, "the book is of before"
+        child.config = config
         assert [*worker.gateways.sources.by_name()] == ["a"]
         assert [*worker.media.engines.members] == ["192.0.2.7:2223"]
         worker.media.silent.add("192.0.2.7:2223")
@@ -743,7 +798,7 @@ def test_an_engine_that_is_down_is_asked_whether_it_is_back(child, tmp_path, hos
     with socket.socket(family, socket.SOCK_DGRAM) as engine:
         engine.bind((host.strip("[]"), 0))
         engine.settimeout(5)
-        name = f"{host}:{engine.getsockname()[1]}"
+        name, heard = f"{host}:{engine.getsockname()[1]}", []
         sections = {"dialog": {"enabled": True}, "media": {"rtpengine": [name]}}
         with office_with(child, tmp_path / "own", **sections) as office:
             worker = office.worker.worker
@@ -751,6 +806,9 @@ def test_an_engine_that_is_down_is_asked_whether_it_is_back(child, tmp_path, hos
             office.worker.loop.let_time_pass(worker.now + 1.0)
             ping, source = engine.recvfrom(999)
             assert b"ping" in ping
+            office.worker.resolver.process = lambda *how: heard.append(how)
+            office.worker.hear(99_999, select.EPOLLIN)
+            assert heard == [(99_999, True, False)], "a name server is heard beside it"
             engine.sendto(ping.split()[0] + b" d6:result4:ponge", source)
             for fd, events in office.worker.poller.poll(20):
                 office.worker.hear(fd, events)
@@ -789,8 +847,9 @@ def test_a_worker_sleeps_for_longer_while_nobody_waits_for_its_clock(
         assert office.worker.loop.dispatch.pongs == ([] if settings["nat"]["ping"] else None)
         assert office.ask(), "a phone, which may be behind a NAT"
         worker, rests = office.worker.worker, [office.worker.rest_s()]
-        worker.set_time(worker.now + 2.0, worker.wall_ms)
-        rests.append(office.worker.rest_s())
+        for later in (0.9, 0.2):
+            worker.set_time(worker.now + later, worker.wall_ms)
+            rests.append(office.worker.rest_s())
         question = Pending()
         worker.pendings.begin(question, 1.0, worker.now)
         rests.append(office.worker.rest_s())
@@ -800,4 +859,4 @@ def test_a_worker_sleeps_for_longer_while_nobody_waits_for_its_clock(
         office.worker.resolver.running.clear()
         office.order(WorkerCommand.DRAIN)
         rests.append(office.worker.rest_s())
-    assert rests == [IDLE_SECONDS, seconds, *[IDLE_SECONDS] * 3]
+    assert rests == [IDLE_SECONDS, IDLE_SECONDS, seconds, *[IDLE_SECONDS] * 3]

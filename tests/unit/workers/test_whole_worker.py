@@ -141,12 +141,13 @@ def test_it_reads_its_sockets_from_the_order_on(office):
     assert office.counted(ids.RECEIVED_DATAGRAMS) == 1
     office.ask()
     assert office.worker.loop.waited_ns > 0, "in the kernel, until it was read"
+    assert office.worker.loop.heard_at == office.worker.worker.now
 
 
 @pytest.mark.parametrize("is_told", [True, False])
 def test_it_serves_until_it_is_told_to_leave_or_its_supervisor_is_gone(office, is_told):
     """Who is told sees to what has come by then; and it hears name servers, and helps others."""
-    worker, child, heard, serves = office.worker, office.child, [], []
+    worker, child, heard, serves, beats = office.worker, office.child, [], [], []
     phone = Address.parse(b"127.0.0.1", office.phone.getsockname()[1])
     requests = [register(f"u{n}", phone.port, domain="example.com") for n in range(200)]
 
@@ -156,6 +157,7 @@ def test_it_serves_until_it_is_told_to_leave_or_its_supervisor_is_gone(office, i
         for data in requests:
             worker.loop.inbox.push(0, phone.sockaddr, 0, data)
         worker.resolver.queries += 2
+        child._ready = lambda: beats.append(None)
         office.places.order(0, WorkerCommand.LEAVE)
         os.eventfd_write(child.stop_fd, 1)
         yield [(child.stop_fd if is_told else child.parent_fd, select.EPOLLIN)]
@@ -164,14 +166,33 @@ def test_it_serves_until_it_is_told_to_leave_or_its_supervisor_is_gone(office, i
     worker.watched_fds.add(server)
     worker.resolver.process = lambda *how: heard.append(how)
     worker.neighbours.attend = serves.append
-    worker.poller = SimpleNamespace(register=lambda *_: None, poll=lambda *_: next(events))
+    watched: dict[int, int] = {}
+    worker.poller = SimpleNamespace(register=watched.__setitem__, poll=lambda *_: next(events))
     office.places.order(0, WorkerCommand.SERVE)
     assert worker.serve() == 0
+    bells = dict.fromkeys((child.stop_fd, child.parent_fd), select.EPOLLIN)
+    assert watched == bells | {child.inbox_eventfds[0]: select.EPOLLIN | select.EPOLLET}
     assert heard == [(server, True, False), (server, False, True)]
     assert (serves[0], serves[-1]) == (True, not is_told)
+    assert beats or not is_told, "each look at its orders is a sign of life"
     found = child.tables.location.count, office.counted(ids.DNS_QUERIES)
     assert found == ((200, 2) if is_told else (0, 0))
     assert worker.lifecycle.bell.poll(0) == [] or not is_told, "else it would never sleep again"
+
+
+def test_who_is_told_to_leave_before_it_serves_answers_nobody(office):
+    request = register("u", office.phone.getsockname()[1], domain="example.com")
+    office.worker.loop.inbox.push(0, office.child.listeners[0].sockaddr, 0, request)
+    office.places.order(0, WorkerCommand.LEAVE)
+    assert (office.worker.serve(), office.child.tables.location.count) == (0, 0)
+
+
+def test_who_leaves_sees_to_all_that_was_handed_to_it_with_no_time(office):
+    """As what another worker found to need state, of which no batch says that it is full."""
+    office.worker.worker.internal_messages[99] = (heard := []).append
+    for _ in range(BATCH + 1):
+        send_internal(office.child, 0, 99, b"")
+    assert (office.worker.leave(), len(heard)) == (0, BATCH + 1)
 
 
 @pytest.mark.parametrize("by_inbox", [False, True])
@@ -373,6 +394,16 @@ def test_who_is_to_stop_refuses_what_is_new_and_says_when_it_has_no_more(office)
     assert not office.order(WorkerCommand.LEAVE)
 
 
+def test_who_closes_two_listeners_refuses_what_comes_to_either(child):
+    with ExitStack() as open:
+        office, found = Office(child, open, listeners=2), []
+        office.order(WorkerCommand.CLOSE, 0b11)
+        for listener in child.listeners:
+            office.phone.connect(("127.0.0.1", listener.port))
+            found += [each.status for each in office.ask()]
+    assert found == [503, 503]
+
+
 @pytest.mark.parametrize(("left", "answers"), [(0, []), (1, [503])])
 def test_who_has_handed_over_reads_only_what_nobody_else_does(office, left, answers):
     office.order(WorkerCommand.SERVE)
@@ -471,6 +502,11 @@ def test_requests_of_as_many_bytes_still_go_by_udp(child, by, udp_bytes, limit):
             worker.layer.send(data, address_by(SOMEWHERE, TCP), STREAM_LISTENERS)
         worker.loop.flush()
         assert len(child.streams.mailboxes[0].inbox.pop(9)) == 2
+        for data in (response(200).data, BYE):  # by a connection that has ended
+            worker.layer.send(data, address_by(SOMEWHERE, WS, 7), STREAM_LISTENERS)
+        worker.loop.flush()
+        byes = measures.SENT_METHOD + measures.METHODS.index("BYE")
+        assert [worker.loop.counters.get(each) for each in (byes, ids.SEND_ERRORS)] == [2, 2]
     child.streams.stop_listening()
 
 
