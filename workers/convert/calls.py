@@ -323,7 +323,7 @@ def add_header(scope: Scope, call: Call) -> Code:
     lines = [
         each.partition(":") for each in re.split(r"\r?\n(?![ \t])", first(scope, call).strip())
     ]
-    if any(not colon or "$" in name for name, colon, _ in lines):
+    if any(not colon or re.search('[$"]', name) for name, colon, _ in lines):
         return scope.missing(text_of(call), "a header whose name is not fixed", CALLS)
     for name, _, value in lines:
         code = text_with_variables(scope, re.sub(r"\r?\n[ \t]+", " ", value).strip())
@@ -450,7 +450,6 @@ def anchor(scope: Scope, call: Call) -> Code:
     text = f"request.anchor_media({', '.join(given)})"
     if not any(getattr(node, "text", "") == text for node in scope.nodes):
         scope.line(text)
-    scope.constants["uses anchor"] = ""
     return TRUE
 
 

@@ -322,7 +322,7 @@ def _ours(scope: Scope, word: str) -> Code:
         return TRUE
     if word in ("src_ip", "$si"):  # a server beside this one, at another port
         return Code("request.source.host in [each[0] for each in LISTENERS]", BOOL, COMPARED)
-    if word in ("uri", "uri:host", "$ru", "$rd"):
+    if word in ("uri", "$ru", "$rd"):
         return is_for_us(scope)
     if word in ("to_uri", "$tu", "$td"):
         return Code("request.worker.identity.is_ours(parse_uri(request.message.to_uri))", BOOL)
