@@ -277,7 +277,9 @@ def test_one_phone_of_a_forked_call_answers_and_a_refused_bye_is_not_answered(tm
             request.relay([target_for(f"sip:{name}@{BOB}".encode()) for name in "ab"])
 
     server = Server(World(tmp_path, policy=policy))
-    steps = [step for step, _ in scenes(Phones(server, "example.com"), [], [])]
+    steps = [step for step, _ in scenes(Phones(server, "example.com"), ["1", "2"], [])]
+    assert steps.count("it rings again") == 1
+    assert steps[-3:] == ["a call to 1", "a call to 2", "a phone leaves"]
     call = steps[steps.index("a call") : steps.index("a third call")]
     assert call == ["a call", "it rings", "it is answered", "ACK", "BYE", "another call", "busy"]
 
