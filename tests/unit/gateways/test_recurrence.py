@@ -68,7 +68,7 @@ def changes(text: str) -> str:
         ("20250605T080000|||YEARLY", "05.08"),
         ("20250605T080000|||YEARLY||2", ""),
         ("20250505T080000|||YEARLY|||||||5", ""),
-        ("20250605T080000|||YEARLY|||||||6", "05.08"),
+        ("20250605T080000|||YEARLY|||||||1,12,6", "05.08"),
         # Whole days and weeks, however they begin.
         ("|||WEEKLY|||MO,TU", "01.00 03.00 08.00 10.00"),
         ("||8H|DAILY", "01.00"),
@@ -79,7 +79,7 @@ def changes(text: str) -> str:
         ("20210104T080000|20211231T180000||WEEKLY|||MO,TU", "01.00 03.00 08.00 10.00"),
         # Days of the month and of the year, weeks of the year, months.
         ("20260101T080000||8H|MONTHLY|||1MO,+2TU,-4SA", "01.08 01.16 06.08 06.16 09.08 09.16"),
-        ("20260101T080000|||MONTHLY||||5,-20", "05.08 06.00 11.08 12.00"),
+        ("20260101T080000|||MONTHLY||||5,-20,13", "05.08 06.00 11.08 12.00 13.08 14.00"),
         ("20260101T080000|||YEARLY|||||155", "04.08 05.00"),
         ("20260101T000000|||YEARLY||||||23", "01.00 08.00"),
         ("20260101T000000|||YEARLY||||||23,24|6", "01.00"),
@@ -96,6 +96,7 @@ def changes(text: str) -> str:
             LUNCH + "/" + BERLIN + ONCE + "&" + BERLIN + OFFICE,
             "01.12 01.14 05.12 05.14 08.10 08.16 12.12 12.14",
         ),
+        (f"{OFFICE}&!{BERLIN}{LUNCH}&{BERLIN}{ONCE}", "08.10 08.12 08.14 08.16"),
         (f"{OFFICE} & ( {BERLIN}{LUNCH} / {BERLIN}{ONCE} ) ", "01.12 01.14 08.10 08.16"),
     ],
 )
@@ -157,10 +158,10 @@ def test_the_clock_of_this_machine_holds_in_summer_and_winter(month, monkeypatch
         ("tomorrow", "no time zone"),
         ("x" * 256, "no time zone"),
         ("20260101T000000||||20270101T000000", "no freq"),
-        ("20260101T000000|x", "is no time"),
-        ("20260101T000000||x", "is no duration"),
+        ("20260101T000000|20260102x", "is no time"),
+        ("20260101T000000||1Hx", "is no duration"),
         ("20260101T000000|||HOURLY", "is no frequency"),
-        ("20260101T000000|||WEEKLY|||FUNDAY", "no day of the week"),
+        ("20260101T000000|||WEEKLY|||MONDAY", "no day of the week"),
         ("20260101T000000|||MONTHLY|||1MO,6MO", "no month has a 6MO"),
         ("20260101T000000|||YEARLY|||-9MO||||12", "no month has a -9MO"),
         ("20260101T000000|||YEARLY|||54MO", "no year has a 54MO"),
@@ -174,6 +175,7 @@ def test_the_clock_of_this_machine_holds_in_summer_and_winter(month, monkeypatch
         ("20260101T000000&", "ends too early"),
         ("|||P1D", "no dtstart"),
         ("20260101T000000|||||||MO", "no freq"),
+        ("20260101T000000||||||||||6", "no freq"),
     ],
 )
 def test_a_mistake_is_named(text, mistake):
@@ -212,8 +214,8 @@ def test_a_new_book_of_routes_has_times_of_its_own():
     source: Any = SimpleNamespace(error=print)
     keeper = Recurrences(source)
     for text, wanted in (("UTC|20440229", True), ("UTC|20440301", False)):
-        holds = {0: not wanted}
+        holds = dict.fromkeys(range(3), not wanted)
         source.book = SimpleNamespace(holds=holds.get, set_holds=holds.__setitem__)
-        source.read = {"times": [text]}
+        source.read = {"times": [text, f"!{text}", text]}
         keeper.look(source, int(LEAP_MONDAY.timestamp()))
-        assert holds == {0: wanted}
+        assert holds == {0: wanted, 1: not wanted, 2: wanted}

@@ -7,6 +7,8 @@ import resource
 import ssl
 import subprocess
 import time
+from contextlib import suppress
+from dataclasses import replace
 from itertools import product
 from pathlib import Path
 
@@ -92,13 +94,15 @@ def test_a_bundle_in_any_order_glued_together(pki: Path, tmp_path: Path, order: 
     certificate(pki, "stray", stem="stray")
     parts = [(pki / f"{name}.crt").read_text().strip() for name in order.split()]
     (tmp_path / "all.pem").write_text("".join(parts) + (pki / "leaf.key").read_text().strip())
-    (pair,) = load(tmp_path / "all.pem", None).pairs
-    assert pair.chain == tuple(
-        der(pki / f"{name}.crt") for name in ("leaf", "middle", "root", "stray")
-    )
+    pair = {"certificate": tmp_path / "all.pem"}
+    made = Certificates(TlsSettings.model_validate({**pair, "more": [pair]}))
+    chain = tuple(der(pki / f"{name}.crt") for name in ("leaf", "middle", "root", "stray"))
+    assert [each.chain for each in made.pairs] == [chain, chain]
 
 
-@pytest.mark.parametrize(("subject", "names"), [("/O=Office", ()), ("/CN=sip.test", ("sip.test",))])
+@pytest.mark.parametrize(
+    ("subject", "names"), [("/O=Office", ()), ("/O=b/CN=sip.test", ("sip.test",))]
+)
 def test_an_old_certificate_is_shown_by_its_common_name(
     pki: Path, tmp_path: Path, subject: str, names: tuple[str, ...]
 ) -> None:
@@ -115,6 +119,22 @@ def test_an_old_certificate_is_shown_by_its_common_name(
     assert found.facts[0].names == names
     assert shake_hands(found.server, client).getpeercert(True) == der(tmp_path / "some.crt")
     assert found.servers == [found.server, found.by_name["sip.test"]]
+
+
+def test_every_name_counts_and_a_whole_one_before_a_wildcard(pki: Path, tmp_path: Path) -> None:
+    wide = certificate(tmp_path, "a.example", more=",DNS:b.example,DNS:*.test")
+    files = [(pki / "root.crt", pki / "root.key"), wide, (pki / "leaf.crt", pki / "leaf.key")]
+    first, *more = ({"certificate": made, "key": key} for made, key in files)
+    found = Certificates(TlsSettings.model_validate({**first, "more": more}))
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
+    for name, place in (("b.example", 1), ("b.test", 1), ("sip.test", 2), ("a.b.test", 0)):
+        there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+        phone = client.wrap_bio(back, there, server_hostname=name)
+        for end in (phone, found.servers[0].wrap_bio(there, back, server_side=True), phone):
+            with suppress(ssl.SSLWantReadError):
+                end.do_handshake()
+        assert phone.getpeercert(True) == der(files[place][0]), name
 
 
 def test_we_call_with_the_first_certificate_and_the_ciphers_of_the_file(pki: Path) -> None:
@@ -149,7 +169,9 @@ def test_what_is_something_else(pki: Path, tmp_path: Path) -> None:
         (bundle, "is a PKCS#12 bundle"),
         (signed, "is a PKCS#7 bundle"),
         (openssl("pkcs7", "-outform", "der", given=signed), "is a PKCS#7 bundle"),
+        (key.read_bytes() + request, "is a request for a certificate"),
         (key.read_bytes(), "is no certificate in PEM form, but a key"),
+        (key.read_bytes().replace(b"PRIVATE", b"EC PRIVATE"), "in PEM form, but a key"),
     ):
         (tmp_path / "some").write_bytes(data)
         with pytest.raises(CertificateError, match=reason):
@@ -160,15 +182,22 @@ def test_what_is_something_else(pki: Path, tmp_path: Path) -> None:
         (openssl(*locked, "-outform", "der"), "has a password"),
         (openssl("ec", "-aes128", "-passout", "pass:secret", "-in", key), "has a password"),
         (crt.read_bytes(), "is no private key"),
+        (key.read_bytes().replace(b"PRIVATE", b"PUBLIC"), "is no private key"),
         (key.read_bytes().replace(b"M", b"N", 1), "or its key cannot be used: "),
     ):
         (tmp_path / "some").write_bytes(data)
         with pytest.raises(CertificateError, match=reason):
             load(crt, tmp_path / "some")
+    (tmp_path / "both").write_bytes(
+        crt.read_bytes() + key.read_bytes().replace(b"\n", b"\nA: b\n", 1)
+    )
+    with pytest.raises(CertificateError, match="both has a password"):
+        load(tmp_path / "both", None)
 
 
 def test_authorities_in_any_form(pki: Path, tmp_path: Path) -> None:
-    (tmp_path / "ca").write_bytes(b"\xef\xbb\xbf" + (pki / "root.crt").read_bytes())
+    trusted = (pki / "root.crt", pki / "middle.crt")
+    (tmp_path / "ca").write_bytes(b"\xef\xbb\xbf" + b"".join(map(Path.read_bytes, trusted)))
     settings = TlsSettings(
         certificate=pki / "leaf.crt",
         key=pki / "leaf.key",
@@ -178,7 +207,7 @@ def test_authorities_in_any_form(pki: Path, tmp_path: Path) -> None:
     made = Certificates(settings)
     assert made.server is not None
     for context in (made.server, made.client):
-        assert context.get_ca_certs(True) == [der(pki / "root.crt")]
+        assert {*context.get_ca_certs(True)} == {*map(der, trusted)}
     with pytest.raises(CertificateError, match='ciphers "GOOD" has none that OpenSSL knows'):
         Certificates(settings.model_copy(update={"ciphers": "GOOD"}))
     lines = (pki / "root.crt").read_text().splitlines()
@@ -200,14 +229,20 @@ def test_when_it_holds(pki: Path, tmp_path: Path) -> None:
     old = load(tmp_path / "old.crt", pki / "leaf.key")
     assert [" ended on " in each for each in old.remarks(time.time())] == [True]
     found = load(pki / "leaf.crt", pki / "leaf.key")
-    assert " ended on " in next(found.remarks(found.facts[0].ends_at))
     more = [{"certificate": tmp_path / "old.crt", "key": pki / "leaf.key"}]
     both = {**more[0], "certificate": pki / "leaf.crt", "more": more}
-    assert Certificates(TlsSettings.model_validate(both)).days_left == 0
-    now = time.time()
-    for days, said in ((0, ""), (20, " ends on "), (31, " ended on "), (-1, " holds from ")):
-        remarks = list(found.remarks(now + days * DAY_S))
-        assert [said in each for each in remarks] == ([True] if said else [])
+    two = Certificates(TlsSettings.model_validate(both))
+    assert (two.days_left, [*two.remarks(time.time())]) == (0, [*old.remarks(time.time())])
+    begins = 1_800_000_000  # 15 January 2027
+    found.facts[0] = replace(found.facts[0], begins_at=begins, ends_at=begins + 30 * DAY_S)
+    for after, said in (
+        (-1, ["holds from 2027-01-15 on: phones refuse it until then"]),
+        (0, []),
+        (16 * DAY_S, []),
+        (16 * DAY_S + 1, ["ends on 2027-02-14"]),
+        (30 * DAY_S, ["ended on 2027-02-14: phones refuse it"]),
+    ):
+        assert [*found.remarks(begins + after)] == [f"{pki}/leaf.crt {each}" for each in said]
 
 
 @pytest.mark.parametrize(
@@ -222,6 +257,7 @@ def test_when_it_holds(pki: Path, tmp_path: Path) -> None:
         ("file://", "file://"),
         ("null", "null"),
         ("ws://localhost:80", "http://localhost"),
+        ("ws://localhost:443", "http://localhost:443"),
         ("https://phone.example.com/", "https://phone.example.com"),
         ("https://phone.example.com/sip?a", "https://phone.example.com"),
         (" phone.example.com", "https://phone.example.com"),
@@ -248,10 +284,9 @@ def test_pages_are_known_as_browsers_send_them(written, sent):
     ],
 )
 def test_what_would_never_match_is_for_check_to_say(origin, said):
-    settings = StreamSettings(origins=[origin, "https://phone.example.com"])
+    settings = StreamSettings(origins=[origin, "https://phone.example.com", origin])
     assert settings.origins[0] == origin
-    (mistake,) = settings.mistakes
-    assert said in mistake
+    assert [f'origins: "{origin}" {said}' in each for each in settings.mistakes] == [True, True]
 
 
 @pytest.mark.parametrize(("files", "usual"), [(1_024, 100), (4_096, 3_096), (1 << 20, 100_000)])

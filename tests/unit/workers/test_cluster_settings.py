@@ -54,12 +54,15 @@ def test_no_cluster_is_no_cluster(tmp_path):
 
 
 def test_what_is_on_is_kept_equal(tmp_path):
-    config = loaded(tmp_path, PAIR + "[dialog]\nenabled = true\ndefault_timeout = 50_000\n")
+    calls = PAIR + "[dialog]\nenabled = true\ndefault_timeout = 50_000\n"
+    config = loaded(tmp_path, calls)
     contents = config.contents_of(config.cluster)
     shared = {"location", "dialogs", "subscriptions", "profiles", "limits", "destinations"}
     assert contents == shared
     # A call may come back as long as it may last: its tombstone has to stay that long.
     assert cluster_settings(config, config.cluster, (2,)).pace.longest_life_s == 50_000
+    config = loaded(tmp_path, calls + "[push]\nurl = 'http://h'")  # and so may an app that sleeps
+    assert cluster_settings(config, config.cluster, (2,)).pace.longest_life_s == 604_800
     shared = loaded(tmp_path, PAIR + '[storage]\nmode = "sql-only"\n')
     assert not shared.replicates("location")
 
@@ -73,6 +76,7 @@ def test_what_is_on_is_kept_equal(tmp_path):
         ("[location]\nsharing_tag = 'vip'", "waking"),
         ("[tables.a]", "tables"),
         ("[flood]\nwrong_passwords = 1", "tables"),
+        ("[flood]\nenabled = true", "tables"),
     ],
 )
 def test_what_is_switched_on_is_shared_by_itself(tmp_path, text, content):
@@ -92,29 +96,27 @@ def test_times_arrive_in_milliseconds(tmp_path):
     seed = true
     tags = { vip = "backup" }
     """
-    config = loaded(tmp_path, PAIR + textwrap.dedent(given))
+    config = loaded(tmp_path, PAIR.replace("id = 1", "id = 7") + textwrap.dedent(given))
     pace = Pace(beat=100, silence=900, seed_wait=3_000, repair=40_000, longest_life_s=7_200)
     assert cluster_settings(config, config.cluster, (2,)) == Settings(
-        1, (2,), seed=True, tags=("vip",), pace=pace, rerouting=False, max_lead_ms=7_000
+        7, (2,), seed=True, tags=("vip",), pace=pace, rerouting=False, max_lead_ms=7_000
     )
 
 
 def test_clusters_with_different_contents(tmp_path):
     further = '[[cluster.further]]\nid = 2\nseed = true\ncontents = ["limits"]\n' + PEER
     tags = 'tags = { vip = "backup" }\n'
-    config = loaded(tmp_path, PAIR + 'contents = ["location"]\n' + tags + further)
-    assert config.replicates("location")
-    assert config.replicates("limits")
-    assert config.cluster.numbers == (1, 2)
+    third = f'[[cluster.further]]\nid = 3\ncontents = ["tables"]\ntags.b = "backup"\n{PEER}'
+    config = loaded(tmp_path, PAIR + 'contents = ["location"]\n' + tags + further + third)
+    assert all(map(config.replicates, ("location", "limits", "tables")))
+    assert (config.cluster.numbers, config.cluster.tag_names) == ((1, 2, 3), ("vip", "b"))
     assert config.contents_of(config.cluster.further[0]) == {"limits"}
     settings = cluster_settings(config, config.cluster.further[0], (2,))
     assert (settings.node, settings.cluster, settings.peers) == (1, 2, (2,))
     assert settings.tags == ()
     assert settings.mistakes() == []
-    assert [cluster_settings(config, each, (2,)).seed for each in config.cluster.clusters] == [
-        False,
-        True,
-    ]
+    seeds = [cluster_settings(config, each, (2,)).seed for each in config.cluster.clusters]
+    assert seeds == [False, True, False]
 
 
 @pytest.mark.parametrize(
@@ -124,6 +126,7 @@ def test_clusters_with_different_contents(tmp_path):
         (["profiles"], ["limits"], [1], 1),
         (["dialogs", "profiles"], ["limits"], [], 1),
         (["dialogs", "profiles"], ["profiles"], [2], 2),
+        (["dialogs"], ["limits"], [], 1),
         (["profiles"], ["profiles"], [1, 2], 1),
     ],
 )
@@ -161,11 +164,12 @@ def test_keys(tmp_path):
 def test_keys_that_do_not_fit(tmp_path):
     keys = f'key_file = "key"\npeer_keys = {{ 3 = "{KEY}", 4 = "{KEY}" }}\n'
     text = PAIR.replace("insecure = true\n", keys)
+    text += "[[cluster.further]]\nid = 2\ncontents = []\npeers.5 = 'tcp://127.0.0.5'"
     assert [each.partition(" (")[0] for each in mistakes(tmp_path, text)] == [
         f'6: [cluster] key_file "{tmp_path / "key"}" cannot be read: No such file or directory',
         "7: [cluster] peer_keys gives two nodes the same key",
         "7: [cluster] peer_keys has a key of node 3, 4, which is no peer",
-        "7: [cluster] peer_keys lacks the public key of node 2",
+        "7: [cluster] peer_keys lacks the public key of node 2, 5",
     ]
 
 

@@ -45,6 +45,11 @@ def test_an_empty_file_is_a_configuration(tmp_path, monkeypatch):
     assert config.listen.udp == (Endpoint("127.0.0.1", 5060),)
     listen = ListenSettings.model_validate({"tls": ["127.0.0.1"], "wss": ["127.0.0.1"]})
     assert (listen.tls[0].port, listen.wss[0].port) == (5061, 443)
+    hosts = {"udp": [1, 2], "tcp": [1], "tls": [3], "ws": [4], "wss": [5]}
+    listen = ListenSettings.model_validate(
+        {k: [f"10.0.0.{n}" for n in v] for k, v in hosts.items()}
+    )
+    assert listen.hosts == [f"10.0.0.{n}" for n in range(1, 6)]
     assert config.workers.udp == 2
     (link := tmp_path / "elsewhere" / "s.toml").parent.mkdir()
     link.symlink_to(tmp_path / "s.toml")
@@ -211,6 +216,7 @@ def test_packages_that_are_missing_are_all_named():
     ("text", "sentence"),
     [
         ("[workers]\nudp = 65", "2: [workers] udp must be at most 64, not 65"),
+        ("node = 3", "1: [node] is a section: write [node] on a line of its own"),
         ("workers = 3", "1: [workers] is a section: write [workers] on a line of its own"),
         ('[node]\ndomains = [\n"a",\n"ä"]', '4: [node] domains "ä" is not a domain name'),
         ("\npath = 3", "2: unknown setting path"),
@@ -230,6 +236,13 @@ def test_packages_that_are_missing_are_all_named():
         ),
         ("[node]\nid = 2026-01-05", '2: [node] id must be a whole number, not "2026-01-05"'),
         (f"[node]\nid = '{'x' * 78}'", f'2: [node] id must be a whole number, not "{"x" * 78}"'),
+        (f"[node]\nid = '{'x' * 79}'", f'2: [node] id must be a whole number, not "{"x" * 76}...'),
+        ("[node]\ndomains = [\n", "2: this is not TOML: Invalid value"),
+        (
+            "[node]\nid = \x85",
+            "2: this is not TOML: Invalid value; "
+            "the character (U+0085) may stand only in quotes and comments",
+        ),
         ("[cluster]\npeers = 5", "2: [cluster] peers must be a table in { }, not 5"),
         (
             '[gateways]\nnorth = "sip:192.0.2.1"',
@@ -343,6 +356,14 @@ def test_a_secret_is_never_shown(tmp_path):
         assert "hunter2" not in " ".join(mistakes(tmp_path, text.format("hunter2")))
 
 
+def test_a_runtime_folder_that_has_no_name(tmp_path):
+    (file := tmp_path / "s.toml").write_text("[node]\nid = 1\nruntime_dir = 5")
+    with pytest.raises(ConfigError, match=r"s.toml:3: \[node\] runtime_dir must be the name of"):
+        runtime_dir(file)
+    file.write_text("[node]\nruntime_dir = run")
+    assert runtime_dir(file) == tmp_path / "var", "what cannot be read counts as left out"
+
+
 def test_a_missing_file_is_a_sentence(tmp_path):
     with pytest.raises(ConfigError, match=r"missing\.toml: cannot be read: No such file"):
         load(tmp_path / "missing.toml")
@@ -411,6 +432,7 @@ def test_the_shipped_file_names_every_setting():
             9_000,
         ),
         ("[push]\nurl = 'http://h'\nmax_expires = 7_000", "longest_registration", 7_200),
+        ("[push]\ngoogle_account = '/dev/null'", "uses_lookups", True),
         ("[dialog]\ncdr_file = 'a'\ncdr_tables = true", "uses_storage", False),
         ("[dialog]\nenabled = true\ncdr_file = 'a'\ncdr_tables = true", "uses_storage", True),
         ("[dialog]\ndb_mode = 'realtime'", "uses_storage", False),
@@ -442,6 +464,16 @@ def test_what_asks_web_servers_switches_their_process_on(tmp_path, monkeypatch, 
     assert f"{text.splitlines()[0]} {wanted}" in mistake
 
 
+def test_a_key_of_a_push_service_needs_its_packages(tmp_path, monkeypatch):
+    text = "[push]\ngoogle_account = '/dev/null'"
+    for there, said in (
+        ({"aiohttp"}, '2: [push] google_account "/dev/null" needs the packages httpx2 and PyJWT'),
+        ({"httpx2", "jwt"}, "1: [push] needs the package aiohttp"),
+    ):
+        monkeypatch.setattr(extras, "find_spec", dict.fromkeys(there, True).get)
+        assert [each.startswith(said) for each in mistakes(tmp_path, text)] == [True]
+
+
 def test_a_listener_that_others_know_by_another_address():
     listen = ListenSettings(udp=("10.0.0.5:5080=203.0.113.5", "[::1]:5070 = [2001:db8::5]:5060"))
     assert [str(each.advertised) for each in listen.udp] == [
@@ -453,7 +485,7 @@ def test_a_listener_that_others_know_by_another_address():
 
 def test_engines_and_gateways_are_written_as_people_have_them(tmp_path):
     written = (
-        '["192.0.2.7", "udp:192.0.2.8:2224 = 1000", "2147483647 == udp:[2001:db8::7]:2223", '
+        '["192.0.2.7", "udp:192.0.2.8:2224 = 01000", "2147483647 == udp:[2001:db8::7]:2223", '
         '"0==192.0.2.9"]'
     )
     text = f"[media]\nrtpengine = {written}\n"
@@ -480,12 +512,17 @@ def test_the_slow_sources_serve_only_those_who_want_them(monkeypatch):
     start.refuse_uncompiled(Config())
 
 
-def test_a_tag_cannot_get_another_address_while_the_server_runs():
-    tags = ({"vip": {"address": each}} for each in ("192.0.2.1", "192.0.2.2"))
-    old, new = (Config.model_validate({"cluster": {"tags": each}}) for each in tags)
-    assert [each[:21] for each in moved(fixed(old), new)] == ["[cluster] tags cannot"]
+def test_a_tag_cannot_get_another_address_or_name_while_the_server_runs():
+    tags = (("vip", "192.0.2.1"), ("vip", "192.0.2.2"), ("other", "192.0.2.1"))
+    old, *others = (
+        Config.model_validate({"cluster": {"tags": {n: {"address": a}}}}) for n, a in tags
+    )
+    for new in others:
+        assert [each[:21] for each in moved(fixed(old), new)] == ["[cluster] tags cannot"]
     written = fixed(old)
     written["cluster"]["tags"]["vip"]["later"] = 1  # which only another version knows
+    assert moved(written, old) == []
+    del written["cluster"]["tags"]["vip"]["address"], written["webhook"]  # as an earlier one
     assert moved(written, old) == []
 
 
@@ -496,6 +533,8 @@ def test_a_tag_cannot_get_another_address_while_the_server_runs():
         ("control", "http", (None, "127.0.0.1")),
         ("cluster", "bind", (None, "tcp://127.0.0.1")),
         ("listen", "tcp", (["10.0.0.5"], ["10.0.0.5=203.0.113.5"])),
+        ("listen", "tcp", (["10.0.0.5"], ["10.0.0.5", "10.0.0.6"])),
+        ("listen", "tcp", (["10.0.0.5", "10.0.0.6"], ["10.0.0.5", "10.0.0.6:5070"])),
     ],
 )
 def test_an_address_that_comes_or_goes_takes_a_restart(section, name, values):

@@ -75,6 +75,7 @@ def test_registrations_alone_are_in_a_key_value_store(tmp_path):
     storage = load(file).storage
     assert storage.mode == "full-sharing-cachedb-cluster"
     assert (storage.urls, storage.sql_urls) == ((url,), ())
+    assert read_url("rediss://h?ssl_keyfile=/a@b", tmp_path) == "rediss://h?ssl_keyfile=%2Fa%40b"
     assert read_url(" REDIS://h/0 ", tmp_path) == "redis://h/0"
     assert read_url("rediss://h?ssl_ca_certs=ca.pem", tmp_path) == (
         f"rediss://h?ssl_ca_certs={str(tmp_path).replace('/', '%2F')}%2Fca.pem"
@@ -91,7 +92,9 @@ def test_the_password_of_an_sql_server_may_have_the_signs_of_a_url(tmp_path, pas
     ("url", "said"),
     [
         ("mysql://u:s3@cret@h/db", "has an @ in its password: write %40"),
-        ("mysql://u:s3/cret@h", "must name a host and a database"),
+        ("postgres://u:s3/cret@h", 'must name a host and a database: "postgresql://user:'),
+        ("mysql://u:s3cret@/db", "must name a host and a database"),
+        ("env:NO_SUCH_VARIABLE", "variable NO_SUCH_VARIABLE, which is not set"),
         ("mysql://u:s3cret/db", "must name a host and a database"),
         ("redis://:s3?cret@h/0", "in its password: write %3F"),
     ],

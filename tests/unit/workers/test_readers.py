@@ -50,6 +50,10 @@ def test_files_that_the_server_cannot_read_are_named(folder, capsys):
         assert os.getgroups() == [0]
     finally:
         os.setgroups(groups)
+    os.chown(folder, NOBODY, 0)
+    assert hidden_from_server(config) == [told], "its owner counts, not its group"
+    os.chown(folder, 61_234, 0)
+    assert hidden_from_server(config) == [], "nothing is known of a user without a name"
     assert (os.geteuid(), os.getegid(), os.getgroups()) == (0, group, groups), "root is root again"
     assert os.access(script, os.R_OK, effective_ids=True)
 
@@ -80,8 +84,9 @@ def test_music_has_to_be_where_its_engine_is(folder):
     assert told == [[], [f"[media] music: there is no {music} on this machine"]]
     music.touch()
     assert list(missing_music(load(file))) == []
-    file.write_text('[media]\nrtpengine = ["127.0.0.1"]')
-    assert list(missing_music(load(file))) == []
+    for odd in ("", "x" * 300):  # whatever else is wrong, the engine says
+        file.write_text(f'[media]\nrtpengine = ["127.0.0.1"]\nmusic = "{odd}"')
+        assert list(missing_music(load(file))) == []
 
 
 def test_a_new_database_belongs_to_the_owner_of_its_folder(folder):

@@ -10,23 +10,30 @@ from tests.scenarios.world import address
 from tests.unit.workers.test_live_settings import with_one
 from workers.settings import registrar_rules
 from workers.settings.hosts_file import read_hosts
-from workers.settings.registrar_rules import hosts_of, options_of, push_rules_of, rules_of
+from workers.settings.registrar_rules import (
+    advertised_of,
+    hosts_of,
+    options_of,
+    push_rules_of,
+    rules_of,
+)
 from workers.settings.sections import Config
 
 
 def test_it_serves_all_names_and_addresses_by_which_others_know_it(child, tmp_path, monkeypatch):
     hosts = tmp_path / "hosts"
     hosts.write_text(
-        "192.0.2.5 Sip1.example.com sip1 # sip2\n\n192.0.2.7 SIP1 other.example.com\n"
-        "203.0.113.5 public.example.com no/name\nnowhere sip3\n"
+        "192.0.2.6 Sip1.example.com sip1 # sip2\n\n192.0.2.7 SIP1 other.example.com\n"
+        "203.0.113.5 no/name sip1 public.example.com\nnowhere sip3\n"
     )
     monkeypatch.setattr(registrar_rules, "HOSTS_FILE", str(hosts))
     monkeypatch.setattr(socket, "gethostname", lambda: "Node-1")
-    udp = ["192.0.2.5:5060=203.0.113.5", "192.0.2.6"]
+    udp = ["192.0.2.6", "192.0.2.5:5060=203.0.113.5:5080"]
     child.config = with_one(child.config, "listen", "udp", udp)
     child.listeners = [address("192.0.2.5:5060"), address("192.0.2.6:5060")]
-    streams = [SimpleNamespace(advertised=address("203.0.113.7:5061"))]
+    streams = [SimpleNamespace(advertised=address(f"203.0.113.{n}:5061")) for n in (8, 7)]
     child.streams = SimpleNamespace(listeners=streams)
+    assert [each.port for each in advertised_of(child)] == [5080, 5060, 5061, 5061]
     assert hosts_of(child) == [b"node-1", b"sip1.example.com", b"sip1", b"public.example.com"]
     assert b"sip3" not in read_hosts(str(hosts))
     domains = rules_of(child).domains
@@ -55,4 +62,8 @@ def test_how_phones_are_woken():
     push = {"url": "http://192.0.2.9/push", "services": ["fcm"], "seconds": 9, "max_expires": 7_000}
     config = Config.model_validate({"push": push})
     assert push_rules_of(config) == PushRules((b"fcm",), 7_000, 9.0)
+    config = Config.model_validate(
+        {"push": push | {"services": ["a"], "google_account": "/dev/null"}}
+    )
+    assert push_rules_of(config) == PushRules((b"fcm", b"a"), 7_000, 9.0)
     assert push_rules_of(Config()) is None

@@ -50,6 +50,7 @@ TIMED = "from proxy.routing.server import every\n" + "\n".join(
         ("on_reply = 5", "on_reply is no function"),
         ("async def on_reply(request, reply): pass", "on_reply must be a plain `def`"),
         ("def find_password(server, name, realm): pass", "find_password is no `async def`"),
+        ("if", "policy.py:2: the routing script is no valid Python"),
         ("1 / 0", "running the routing script failed: ZeroDivisionError("),
         ("raise SystemExit", "running the routing script failed: SystemExit()"),
         (f"{TIMED}\nlast = every(5)(on_request)", f"more than {SCRIPT_TIMERS} functions have @ev"),
@@ -179,6 +180,13 @@ async def on_request(request):
         ("await guard.knows(request)\n    way = request.relay()\n    way.status", "request.relay"),
         ("await request.sleep(1); way = request.relay()\n    way.status", "request.relay"),
         ("await (is_allowed(request) and way_out(request))", "is_allowed"),
+        (
+            "def ask():\n        return request.relay_to('a')\n    def one(): return ask()\n"
+            "    def two(): return ask()\n    one()",
+            "one",
+        ),
+        ("user = request.authorize()\n    print(user)\n    user.name", "request.authorize"),
+        ("(user := is_allowed(request)) if request.is_from_us else None", "is_allowed"),
         ("async def later():\n        return 1\n    later()", "later"),
         ("user: object = request.authorize()\n    return user.name", "request.authorize"),
     ],
@@ -222,7 +230,7 @@ def refuse(file: Path) -> None:
         "import time\n    time.sleep(0)",
         "async def pages():\n        yield 1\n    async for each in pages():\n        print(each)",
         "is_allowed = print\n    is_allowed(request)",
-        "global asked\n    asked = request.http_get('http://x/')\n"
+        "global first, asked\n    asked = request.http_get('http://x/')\n"
         "async def other():\n    await asked",
         "asked = None\n    def ask():\n        nonlocal asked\n"
         "        asked = request.http_get('http://x/')\n    ask()\n    await asked",
@@ -268,7 +276,7 @@ def test_how_a_function_is_known_to_have_a_request(tmp_path):
         tmp_path,
         "async def on_request(request, /):\n    request.qq, request.qq\n"
         "    marked(request), many(1, request); Guard.waits(request)\n"
-        "@(lambda function: function)\ndef marked(asked):\n    asked.qq\n"
+        "@(lambda one: one)\n@(lambda other: other)\ndef marked(asked):\n    asked.qq\n"
         "def many(first, *others):\n    first.qq\n"
         "async def find_password(server, name, realm):\n    name.qq\n"
         "class Guard:\n    @classmethod\n    async def waits(cls, request):\n        pass\n"
@@ -277,7 +285,7 @@ def test_how_a_function_is_known_to_have_a_request(tmp_path):
     assert slips(file) == [
         "2: a request has no `qq`.",
         "3: nobody awaits Guard.waits(): write `await Guard.waits(...)`.",
-        "6: a request has no `qq`.",
+        "7: a request has no `qq`.",
     ]
 
 
@@ -301,6 +309,18 @@ def test_a_method_has_the_request_where_python_puts_it(method, call, tmp_path):
     assert [each.partition(": ")[2] for each in slips(file)] == ["a request has no `qq`."]
 
 
+def test_a_function_is_given_a_request_and_its_reply_at_any_place(tmp_path):
+    file = written(
+        tmp_path,
+        "async def on_request(request): pass\n"
+        "def on_reply(request, reply):\n    one(1, request, reply), two(a=reply, b=request)\n"
+        "def one(a, b, c):\n    b.qq, c.qq\ndef two(a, b):\n    a.qq, b.qq\n",
+    )
+    assert slips(file) == [
+        f"{n}: a {each} has no `qq`." for n in (5, 7) for each in ("reply", "request")
+    ]
+
+
 def test_modules_that_the_script_imports(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     module, file = tmp_path / "house_rules.py", tmp_path / "policy.py"
@@ -310,13 +330,13 @@ def test_modules_that_the_script_imports(tmp_path, monkeypatch):
         "from house_limits import is_full\ndef on_reply(one, other):\n    one.qq\n"
     )
     (deeper := tmp_path / "house_limits.py").write_text(
-        "def is_full(request):\n    request.save(1), request.count('x')\n"
+        "async def is_full(request):\n    await request.save(1), request.count(NAME)\nNAME = 'x'\n"
     )
     file.write_text(
         "import house_rules\nfrom house_rules import is_paid\n"
         "async def on_request(request):\n    if is_paid(request):\n        request.save()\n"
         "    house_rules.is_paid(request)\n    house_rules.is_late(request)\n"
-        "    house_rules.is_full(request)\n"
+        "    await house_rules.is_full(request)\n"
     )
     try:
         told = slips(file, Config(), doubts=True)
@@ -324,6 +344,7 @@ def test_modules_that_the_script_imports(tmp_path, monkeypatch):
         del sys.modules["house_rules"], sys.modules["house_limits"]
     assert told == [
         f"{deeper}:2: `save` gets too many positional arguments.",
+        f"{deeper}:2: `save` is done at once: leave out `await`.",
         f"{deeper}:2: count(): [metrics] counters has no x.",
         f"{module}:2: authorize(): [auth] is not enabled.",
         f"{module}:2: nobody awaits request.authorize(): write `await request.authorize(...)`.",
@@ -337,6 +358,7 @@ def test_modules_that_the_script_imports(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("text", "told"),
     [
+        ("request.relay(timeout=3, silenc=3)", "`relay` takes no `silenc`: perhaps silence."),
         ("request.relay(timeot=3)", "`relay` takes no `timeot`: perhaps timeout."),
         (
             "request.reply(*ROW), request.reply(reason='')",
@@ -369,7 +391,8 @@ def test_modules_that_the_script_imports(tmp_path, monkeypatch):
         ("await request.http_post('http://x/', b'')", "http_post(): [lookups] is not enabled."),
         ("await request.authorize()", "authorize(): [auth] is not enabled."),
         ("request.challenge()", "challenge(): [auth] is not enabled."),
-        ("request.count('x')", "count(): [metrics] counters has no x."),
+        ("request.count('lat')", "count(): [metrics] counters has no lat: perhaps late."),
+        ("request.count('late'), request.pipe(name='new', limit=3)", ""),
         ("request.leave_profile('caller')", "leave_profile(): the profile needs a value."),
         ("request.profile_size('x')", "profile_size(): [dialog] declares no profile x."),
         (
@@ -418,7 +441,7 @@ def test_what_does_not_fit_the_configuration(text, told, tmp_path):
         'profiles_no_value = ["all"]\n[ratelimit]\npipes = [{ name = "old", limit = 1 }]\n'
         '[gateways.carriers.members]\nnorth = { uri = "sip:192.0.2.50" }\n'
         '[tables.notes]\n[gateways.servers]\ntable = "dispatcher"\n[storage]\nurls = ["sqlite:///x.db"]\n'
-        '[gateways.lines]\ntable = "registrant"\n'
+        '[gateways.lines]\ntable = "registrant"\n[metrics]\ncounters = ["late"]\n'
     )
     assert slips(file, load(settings)) == ([f"3: {told}"] if told else [])
 
@@ -433,7 +456,9 @@ def test_a_script_that_was_replaced_stays_while_a_call_runs_by_it(tmp_path):
     assert not script.namespace
 
 
-@pytest.mark.parametrize("call", ["park('1')", "fetch('1')", "on_hang_up('a')", "create_dialog()"])
+@pytest.mark.parametrize(
+    "call", ["park('1')", "fetch('1')", "on_hang_up('a')", "create_dialog()", "profile_size('a')"]
+)
 def test_what_wants_tracked_calls(call, tmp_path):
     file, settings = tmp_path / "policy.py", tmp_path / "s.toml"
     name = call.partition("(")[0]
@@ -488,9 +513,12 @@ def test_modules_in_a_plain_folder_are_its_own_too(tmp_path, monkeypatch):
         del sys.modules["own"], sys.modules["own.rules"], sys.modules["sealed"]
 
 
-def test_who_counts_wrong_passwords_may_ban(tmp_path):
-    file = written(tmp_path, "async def on_request(request): request.ban('192.0.2.9', 60)")
-    assert slips(file, Config.model_validate({"flood": {"wrong_passwords": 5}})) == []
+def test_what_other_settings_switch_on_may_be_used(tmp_path):
+    file = written(
+        tmp_path, "async def on_request(r): r.ban('192.0.2.9', 60), r.http_post('h', b'')"
+    )
+    given = {"flood": {"wrong_passwords": 5}, "webhook": {"url": "http://h"}}
+    assert slips(file, Config.model_validate(given)) == []
 
 
 def test_work_by_the_clock(tmp_path):
@@ -502,12 +530,15 @@ def test_work_by_the_clock(tmp_path):
         "@every(5, tag='vip')\nasync def three(server):\n    server.reply(404)\n"
         "async def on_request(request):\n    request.reply(404)\n"
         "async def find_password(server, name, realm):\n    server.sql_query('SELECT 1')\n"
+        "@(lambda work: work)\n@every(5, tag='c')\nasync def four(server):\n    server.qq\n"
+        "@every(5, tag='b')\nasync def five(server): pass\n"
     )
     settings.write_text(
         '[node]\nsecret = "0123456789abcdef"\n'
         '[routing]\nscript = "policy.py"\n[lookups]\nenabled = true\n'
         '[cluster]\nbind = "tcp://127.0.0.1:5555"\ninsecure = true\ntags = { vip = "backup" }\n'
         'peers = { 2 = "tcp://127.0.0.2:5555" }\n'
+        "further = [{ id = 2, contents = [], tags.b = {}, peers.2 = 'tcp://127.0.0.2' }]"
     )
     assert slips(file, load(settings)) == [
         "2: every(): [cluster] tags has no vips: perhaps vip.",
@@ -515,6 +546,8 @@ def test_work_by_the_clock(tmp_path):
         "5: it has to be two(server).",
         "10: a server has no `reply`.",
         "14: nobody awaits server.sql_query(): write `await server.sql_query(...)`.",
+        "15: every(): [cluster] tags has no c.",
+        "18: a server has no `qq`.",
     ]
     alone, _, _ = settings.read_text().partition("[cluster]")
     settings.write_text(alone)
@@ -524,6 +557,7 @@ def test_work_by_the_clock(tmp_path):
 def test_what_may_be_there_is_not_a_slip(tmp_path):
     file = written(
         tmp_path,
+        "from __future__ import annotations\n"
         "from dataclasses import dataclass\nfrom proxy.routing.request import Request\n"
         "@dataclass\nclass Rule:\n    prefix: bytes\nif __name__ == '__main__':\n    5 / 0\n"
         "def load():\n    global table\n    table = {}\n"
@@ -574,7 +608,7 @@ BELOW = """\
 import asyncio, sqlite3, subprocess, time, urllib.request
 from proxy.sip.header_ids import USER_AGENT
 VOICEMAIL, CLOSED, BARRED = "100", ("1", "2"), frozenset("9")
-BLOCKED = ["100"]  # which may become others
+MIXED, BLOCKED = ("1", b"1"), ["100"]  # which may become others
 async def on_request(request):
     number = request.uri.user
     changing = request.uri.user
@@ -592,6 +626,7 @@ async def on_request(request):
         ("uri: object = request.uri; uri.usr", "`uri` has no `usr`: perhaps user."),
         ("(uri := request.uri), uri.usr", "`uri` has no `usr`: perhaps user."),
         ("number.decode().encode().x", "`number.decode().encode()` has no `x`."),
+        ("(lambda: lambda: request.uri.usr)", "`request.uri` has no `usr`: perhaps user."),
         ("number.init__", "`number` has no `init__`."),
         ("(await request.relay_to('a')).qq", "`await request.relay_to('a')` has no `qq`."),
         ("number.encode()", "`number` has no `encode`: perhaps decode."),
@@ -620,7 +655,10 @@ def test_what_the_parts_of_a_request_do_not_have(text, told, tmp_path):
         ("while request.save: pass", "`request.save` is not called: write `request.save()`."),
         ("if request.save and 1: pass", "`request.save` is not called: write `request.save()`."),
         ("await request.relay", "`request.relay` is not called: write `request.relay()`."),
-        ("request.reply(status='404')", "`request.reply` takes a number as `status`: write 404."),
+        (
+            "request.reply(reason='', status=b'404')",
+            "`request.reply` takes a number as `status`: write 404.",
+        ),
         ("await request.sleep('x')", "`request.sleep` takes a number as `seconds`: 'x' is none."),
         ("number in BARRED", "`number` is bytes and never '9': write b'9'."),
         ("number.replace(b'+', '00')", "`number` is bytes: write b'00'."),
@@ -706,8 +744,11 @@ def test_a_function_that_is_given_the_request_holds_up_calls_as_well(tmp_path):
 
 
 def test_what_no_case_matches(tmp_path):
-    file = written(tmp_path, f"{BELOW}    match number:\n        case '1' | b'2': pass\n")
-    assert slips(file, doubts=True) == ["10: `number` is bytes and never '1': write b'1'."]
+    file = written(
+        tmp_path,
+        f"{BELOW}    match number:\n        case b'3': pass\n        case '1' | b'2': pass\n",
+    )
+    assert slips(file, doubts=True) == ["11: `number` is bytes and never '1': write b'1'."]
 
 
 @pytest.mark.parametrize(
@@ -716,7 +757,8 @@ def test_what_no_case_matches(tmp_path):
         'changing == "100"',
         "(lambda request: request.qq)(1)",
         "def ask(way):\n        way.qq\n        way = request.uri",
-        "def ask():\n        nonlocal request\n        request = 1\n    request.qq",
+        "def ask():\n        nonlocal number, request\n        request = 1\n    request.qq",
+        "def ask(request):\n        return lambda: request.qq",
         "own = own.lower()\n    own.qq",
         "asked = request.relay_to('a')\n    asked.close()\n    await asked",
         'number in () or number.hex(":") or "1" in request.method or number < b"1" != "x"',
@@ -724,7 +766,7 @@ def test_what_no_case_matches(tmp_path):
         "try: pass\n    except OSError as number: number == 'x'",
         "def ask():\n        nonlocal number\n        number = '1'\n    number == '1'",
         "asyncio.iscoroutine(number), request.save or 1, number % 'x', request.reply(*[], 'x')",
-        'number == b"100" or number in (b"1", "1") or number is None',
+        'number == b"100" or number in ("1", "2", b"1") or number in MIXED or number is None',
         'number.decode("utf-8") == "100"',
         "number in request.values or number in BLOCKED",
         "request.gateway and request.gateway.name == VOICEMAIL",

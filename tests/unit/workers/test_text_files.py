@@ -33,6 +33,12 @@ q = 2
 n = 2
 [[list.sub]]
 k = 1
+  [[list]]
+p = [[
+], """a""",
+  [1]
+]
+r = 1
 '''
 
 
@@ -40,7 +46,8 @@ def test_finds_the_line_of_each_key_and_is_not_fooled_by_text_in_values():
     found = " ".join(f"{'.'.join(path)}:{line}" for path, line in find_lines(TEXT).items())
     first = "top:1 a:2 a.x:3 a.quoted key:4 a.y.z:5 a.long:9 list:13 list.0:13 list.0.n:14"
     last = "list.1:18 list.1.n:19 list.1.sub:20 list.1.sub.0:20 list.1.sub.0.k:21"
-    assert found == f"{first} b.c:15 b.c.o:16 b.c.q:17 {last}"
+    third = "list.2:22 list.2.p:23 list.2.r:27"
+    assert found == f"{first} b.c:15 b.c.o:16 b.c.q:17 {last} {third}"
 
 
 def test_falls_back_to_what_is_around():
