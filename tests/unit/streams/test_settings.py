@@ -125,7 +125,7 @@ def test_every_name_counts_and_a_whole_one_before_a_wildcard(pki: Path, tmp_path
     wide = certificate(tmp_path, "a.example", more=",DNS:b.example,DNS:*.test")
     files = [(pki / "root.crt", pki / "root.key"), wide, (pki / "leaf.crt", pki / "leaf.key")]
     first, *more = ({"certificate": made, "key": key} for made, key in files)
-    found = Certificates(TlsSettings.model_validate({**first, "more": more}))
+    found = Certificates(TlsSettings.model_validate({**first, "more": [first, *more]}))
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
     for name, place in (("b.example", 1), ("b.test", 1), ("sip.test", 2), ("a.b.test", 0)):
@@ -183,7 +183,7 @@ def test_what_is_something_else(pki: Path, tmp_path: Path) -> None:
         (openssl("ec", "-aes128", "-passout", "pass:secret", "-in", key), "has a password"),
         (crt.read_bytes(), "is no private key"),
         (key.read_bytes().replace(b"PRIVATE", b"PUBLIC"), "is no private key"),
-        (key.read_bytes().replace(b"M", b"N", 1), "or its key cannot be used: "),
+        (key.read_bytes().replace(b"M", b"N", 1), "leaf.crt or its key cannot be used: "),
     ):
         (tmp_path / "some").write_bytes(data)
         with pytest.raises(CertificateError, match=reason):

@@ -158,6 +158,7 @@ def test_keys(tmp_path):
     assert config.cluster.key_file is not None
     assert read_secret_key(config.cluster.key_file) == KEY
     listed = PAIR.replace("insecure = true\n" + PEER, keys + "from_database = true\n")
+    assert loaded(tmp_path, listed).uses_storage
     assert loaded(tmp_path, listed).cluster.peer_keys == {2: OTHER_KEY}, "of nodes in the table"
 
 

@@ -216,6 +216,8 @@ def test_packages_that_are_missing_are_all_named():
     ("text", "sentence"),
     [
         ("[workers]\nudp = 65", "2: [workers] udp must be at most 64, not 65"),
+        ("[node]\nid = '\"1\"'", '2: [node] id must be a whole number, not "\\"1\\""'),
+        ("[push]\napple_ke = 1", "2: unknown setting [push] apple_ke: perhaps apple_key"),
         ("node = 3", "1: [node] is a section: write [node] on a line of its own"),
         ("workers = 3", "1: [workers] is a section: write [workers] on a line of its own"),
         ('[node]\ndomains = [\n"a",\n"ä"]', '4: [node] domains "ä" is not a domain name'),
@@ -542,6 +544,11 @@ def test_an_address_that_comes_or_goes_takes_a_restart(section, name, values):
     for old, new in (both, both[::-1]):
         (said,) = moved(fixed(old), new)
         assert said.startswith(f"[{section}] {name} cannot change while the server runs")
+
+
+def test_all_databases_with_tables_are_used_beside_a_key_value_store(tmp_path):
+    urls = ("sqlite:////a", "redis://h", "sqlite:////b")
+    assert loaded(tmp_path, f"[storage]\nurls = {[*urls]}").storage.sql_urls == urls[::2]
 
 
 def test_names_are_kept_in_lower_case_and_secrets_found_beside_the_file(tmp_path):

@@ -16,7 +16,7 @@ from proxy.routing.auth.authentication import AuthenticationRules
 from proxy.shm import pipe_view
 from proxy.shm.pipe_layout import Timing
 from proxy.shm.table_ids import DIALOGS, LOCATION
-from proxy.sip.digest_algorithms import MD5
+from proxy.sip.digest_algorithms import MD5, SHA_256, SHA_512_256
 from proxy.streams.admission import Admission
 from proxy.versions.hlc import HybridClock
 from tests.scenarios.world import address
@@ -183,18 +183,25 @@ def test_a_pipe_counts_in_its_own_way_and_others_by_the_default(config, child, i
     assert shown == [(b"own", SBT, 2), (b"usual", RED, 3)]
 
 
-def test_a_next_hop_may_be_silent_for_as_long(config):
+def test_a_worker_waits_as_long_and_takes_on_as_much():
     worker: Any = SimpleNamespace(layer=SimpleNamespace())
-    use_limits(with_one(config, "resolver", "failover_seconds", 7.5), worker)
-    assert worker.failover == 7.5
+    limits = {"timer_c_seconds": 99, "transactions": 77}
+    given = {"resolver": {"failover_seconds": 7.5}, "limits": limits}
+    use_limits(Config.model_validate(given), worker)
+    assert (worker.failover, worker.timer_c, worker.layer.capacity) == (7.5, 99, 77)
 
 
 def test_passwords_are_believed_by_them(config):
-    said = {"algorithms": ["MD5"], "realm": "voice", "qop": "auth-int", "use_domain": False}
+    said = {
+        "algorithms": ["SHA-512-256", "SHA-256", "MD5"],
+        "realm": "voice",
+        "qop": "auth-int",
+        "use_domain": False,
+    }
     switched = {"calculate_ha1": True, "check_uri": False, "allow_rfc2069": True}
     given = Config.model_validate({"auth": said | switched, "node": {"domains": ["a.test", "b"]}})
     wanted = AuthenticationRules(
-        algorithms=(MD5,),
+        algorithms=(SHA_512_256, SHA_256, MD5),
         realm=b"voice",
         default_realm=b"a.test",
         qop=b"auth-int",

@@ -77,6 +77,7 @@ RULES = [
      "8: [cluster] silence_ms must be at least three beats, 300",
      TWO + "beat_ms = 100\nsilence_ms = 300"),
     (peers(64), "6: [cluster] peers: at most 63 of them", peers(63)),
+    (TWO + FURTHER + "peers" + peers(64).partition("peers")[2], "10: [cluster] 2: peers: at m", ""),
     (FROM_DATABASE + FURTHER + 'peers = { 2 = "tcp://127.0.0.2" }', "has peers and from_database",
      FROM_DATABASE + FURTHER),
     *((TWO + f'contents = ["{name}"]', f"contents has {name}, but [dialog] is not enabled",
@@ -142,7 +143,7 @@ RULES = [
     (f"{MEMBER}, our_name = 'a:65536' }}", "no host name with a", f"{MEMBER}, our_name = '' }}"),
     (f"{MEMBER}, our_name = 'a:0' }}", "no host name with", f"{MEMBER}, our_name = 'a:65535' }}"),
     (f"{MEMBER}, registrar = 'a b' }}", "is no SIP URI", f"{MEMBER}, registrar = '' }}"),
-    (f"{MEMBER} }}\n[gateways.a]\ntable = 'dispatcher'\n{URLS}", "beside those of its table",
+    (f"{MEMBER} }}\n[gateways.a]\ntable = 'dispatcher'\n{URLS}", "1: [gateways.a] has members",
      f"[gateways.a]\ntable = 'dispatcher'\n{URLS}"),
     ("[gateways.a]\norder = 'free'", "2: [gateways.a] order free needs [dialog]",
      "[gateways.a]\norder = 'free'\n[dialog]\nenabled = true"),
@@ -185,6 +186,7 @@ RULES = [
      '[listen]\ntcp = ["127.0.0.1"]\nws = ["127.0.0.1:5061"]'),
     ('[listen]\ntls = ["127.0.0.1"]\nwss = ["127.0.0.1:5061"]', "wss name an address twice", ""),
     ('[listen]\ntls = ["127.0.0.1"]', "2: [listen] tls needs [tls] cert", "[listen]\ntls = []"),
+    ('[listen]\ntls = ["127.0.0.1"]\nwss = ["127.0.0.1"]', "tls needs [tls] certificate", ""),
     ('[listen]\nwss = ["127.0.0.1"]', "wss needs [tls] certificate", "[listen]\nwss = []"),
     ("[node]\nruntime_dir = '/dev/null'", "is not a folder", "[node]\nruntime_dir = '/nowhere'"),
     ("[node]\nruntime_dir = ''", "must be the name of a file or folder", ""),
@@ -254,6 +256,7 @@ RULES = [
 def test_a_rule(tmp_path, text, words, right):
     (found,) = mistakes(tmp_path, text)
     assert words in found
+    assert not found.endswith("."), "a sentence has one full stop"
     loaded(tmp_path, right)
 
 

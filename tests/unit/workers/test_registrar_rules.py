@@ -30,6 +30,7 @@ def test_it_serves_all_names_and_addresses_by_which_others_know_it(child, tmp_pa
     monkeypatch.setattr(socket, "gethostname", lambda: "Node-1")
     udp = ["192.0.2.6", "192.0.2.5:5060=203.0.113.5:5080"]
     child.config = with_one(child.config, "listen", "udp", udp)
+    child.config = with_one(child.config, "node", "domains", ["example.com", "b.example"])
     child.listeners = [address("192.0.2.5:5060"), address("192.0.2.6:5060")]
     streams = [SimpleNamespace(advertised=address(f"203.0.113.{n}:5061")) for n in (8, 7)]
     child.streams = SimpleNamespace(listeners=streams)
@@ -39,6 +40,7 @@ def test_it_serves_all_names_and_addresses_by_which_others_know_it(child, tmp_pa
     domains = rules_of(child).domains
     for host in (b"sip1", b"192.0.2.5", b"203.0.113.5", b"192.0.2.6", b"203.0.113.7"):
         assert domains.home_of(host) == b"example.com"
+    assert domains.home_of(b"b.example") is not None
     assert domains.home_of(b"203.0.113.6") is None
 
 
