@@ -323,16 +323,24 @@ def _database(made: Settings, word: Word, name: str, value: str) -> None:
         made.mark(DECIDE, text, CALLS)
 
 
-DATABASES: Final = words("mysql mariadb postgres postgresql sqlite redis rediss")
+DATABASES: Final = {  # with their usual ports
+    **dict.fromkeys(("mysql", "mariadb"), 3306),
+    **dict.fromkeys(("postgres", "postgresql"), 5432),
+    **dict.fromkeys(("redis", "rediss"), 6379),
+    "sqlite": 0,
+}
 
 
 def _place_of(url: str) -> str:
-    """Host and name of a database; empty if there are none."""
+    """Host, unusual port and name of a database; empty if there are none."""
     try:
         parts = urlsplit(LOGIN.sub("://", url, count=1))  # a password may have / ? # in it
-        return parts.path if parts.scheme == "sqlite" else f"{parts.hostname or ''}{parts.path}"
+        host, port = parts.hostname or "", parts.port
     except ValueError:
         return ""
+    if port not in (None, DATABASES[parts.scheme]):
+        host = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    return host + parts.path
 
 
 def _storage_mode(made: Settings, word: Word, name: str, value: str) -> None:
