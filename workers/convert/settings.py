@@ -394,8 +394,13 @@ def _dialog_mode(made: Settings, word: Word, name: str, value: str) -> None:
 
 
 def _profiles(made: Settings, word: Word, name: str, value: str) -> None:
+    """Those of several lines add up; each is of the kind that is said last."""
+    key = word.ours.partition(" ")[2]
+    others = made.listed("dialog", "profiles_no_value" if key == "profiles" else "profiles")
     names = [re.sub(r"/\w+$", "", each.strip()) for each in re.split("[;,]", value)]
-    made.put(word, [each for each in names if each], name.replace(".", " "))
+    others[:] = [each for each in others if each not in names]
+    for each in filter(None, names):
+        made.add("dialog", key, each, name.replace(".", " "))
 
 
 def _engines(made: Settings, word: Word, name: str, value: str) -> None:
