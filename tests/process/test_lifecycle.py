@@ -198,6 +198,7 @@ def test_nothing_is_left_behind_but_what_is_kept(server):
         "reloads.state",
         "traces.state",
         "traced.ring",
+        "trace-off.state",
         "waking.table",
         "inbox-1.ring",
         "inbox-2.ring",

@@ -100,6 +100,7 @@ FILES: Final[tuple[SharedFile, ...]] = (
     made_anew("reloads", RELOADS, Page),
     made_anew("traces", "traces.state", Page),
     made_anew("traced", "traced.ring", Inbox, TRACED_BYTES),
+    made_anew("trace_off", "trace-off.state", Page),
     SharedFile("events", EVENTS, open_events, by(Inbox), lasts=True),
 )
 OF_PLACES: Final = ("inbox-*.ring", "kept-*.set", "processes-*.table")
@@ -130,6 +131,7 @@ class Tables:
     waking: LocationTable  # requests that wait for phones
     traces: Page  # what is traced (proxy/tracing/traces.py)
     traced: Inbox  # copies of messages for the tracer, and orders
+    trace_off: Page  # the edition in which a command has switched [trace] hep off, if one has
     dialogs: DialogTable | None  # None: calls are not tracked
     profiles: ProfileTable | None
     subscriptions: LocationTable | None  # to calls

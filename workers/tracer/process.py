@@ -50,7 +50,7 @@ class Tracer:
         self._page, self._ring = child.tables.traces, child.tables.traced
         self._counters = child.tables.slots.counters(child.slot)
         self._collectors: dict[int, Collector] = {}  # by the bits of their traces
-        self._is_on = True  # [trace] hep
+        self._is_on = child.tables.trace_off.read() != self._edition  # [trace] hep
         self._last = FIRST  # the bit of the last trace that began
         for trace in decode(self._page.read()):  # of a dead predecessor, whose connections are gone
             if trace.ends_at and trace.collector.startswith(("udp:", PAGE)):
@@ -59,6 +59,11 @@ class Tracer:
         self._memory = TraceMemory(child)
         self._use(child.config.trace.hep)
         child.prepare = self._prepare
+
+    @property
+    def _edition(self) -> bytes:
+        """That which this process serves by: `mode=off` holds until there is another."""
+        return b"%d" % self._child.board.active(self._child.slot)
 
     def _prepare(self, child: Child) -> Commit:
         wanted = child.config.trace.hep
@@ -143,6 +148,7 @@ class Tracer:
 
     def _use(self, wanted: str | None) -> None:
         """Send everything to the collector of the configuration, if there is to be one."""
+        self._child.tables.trace_off.write(b"" if self._is_on else self._edition)
         before = self._collectors.get(FIRST)
         if before is not None and (not self._is_on or before.trace.collector != wanted):
             before.close()

@@ -79,6 +79,7 @@ def test_the_files(config, log, tmp_path):
         "runs.state",
         "shards.table",
         "storage.state",
+        "trace-off.state",
         "traced.ring",
         "traces.state",
         "waking.table",

@@ -22,6 +22,7 @@ from tests import hep
 from tests.unit.dialog.calling import invite
 from tests.unit.workers.conftest import is_readable
 from tests.unit.workers.test_live_settings import with_one
+from workers.child import RevisionFollower
 from workers.internal_messages import InternalMessage
 from workers.settings.tracing import TraceSettings
 from workers.tables.folder import MESSAGES
@@ -269,6 +270,28 @@ def test_a_reload_sends_everything_elsewhere(child):
         world.order(b'{"on":false}')
         child.prepare(child)()
         assert len(traced()) == 1, "the file says so"
+
+
+@pytest.mark.parametrize(
+    ("orders", "reloads", "is_on"),
+    [
+        ([], False, True),
+        ([b"false"], False, False),
+        ([b"false", b"true"], False, True),
+        ([b"false"], True, True),
+    ],
+)
+def test_what_is_switched_off_stays_so_when_the_tracer_dies(child, orders, reloads, is_on):
+    """Unless there was a reload while there was no tracer."""
+    child.config = with_one(child.config, "trace", "hep", "udp:127.0.0.1:9")
+    with World(child) as world:
+        for order in orders:
+            world.order(b'{"on":%b}' % order)
+    child.board.offer(), child.board.settle(holds=reloads)
+    for _ in range(2):
+        RevisionFollower(child.board, child.slot)  # as each process begins
+        with World(child):
+            assert len(decode(child.tables.traces.read())) == is_on
 
 
 @pytest.mark.parametrize("is_asked_for", [True, False])
