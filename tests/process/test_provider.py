@@ -41,12 +41,16 @@ PROGRAMS = {
     "package": "",
     "chown": "",
     "runuser": 'shift 3; exec "$@"',  # -u sipherd --
-    "scp": 'file=${1#*:}; cp "${ROOT%/*}/${1%%:*}"${file#"$ROOT"} "$2"',  # HOST:FILES FOLDER
+    # HOST:FILES FOLDER; /var in them is this machine's then
+    "scp": 'file=${1#*:} there=${ROOT%/*}/${1%%:*}; cp "$there"${file#"$ROOT"} "$2"\n'
+    'sed -i "s|$there/|$ROOT/|" "$2"/*.toml',
     "sipherd": '[[ $1 == keygen ]] || set -- "$@" -c "$ETC/sipherd/sipherd.toml"\n'
     f'PYTHONPATH={SOURCES} exec {sys.executable} -m workers "$@"',
     "systemctl": '[[ $* != "enable sipherd" && $* != *keepalived ]] || exit 0\n'
-    "sipherd stop &>/dev/null\n"
+    "[[ ! -e $ROOT/log ]] || sipherd stop &>/dev/null\n"
+    'touch "$ROOT/log"; runs() { grep -c " running " "$ROOT/log"; }; before=$(runs)\n'
     'sipherd run &>>"$ROOT/log" </dev/null &\n'
+    "while (($(runs) == before)); do kill -0 $! || exit 1; sleep 0.1; done\n"  # cheaper to ask
     "while sipherd health >/dev/null; (($? == 1)); do kill -0 $! || exit 1; done",
 }
 
@@ -216,7 +220,8 @@ def test_whoever_follows_the_page_has_calls(
         with (machine.place / "sipherd.toml").open("a") as file:
             file.write(machine.here(re.sub(r"^peer_keys = .*", line[0], text, flags=re.MULTILINE)))
         machine.run(look)
-    wait_for(lambda: ask(second, "REGISTER") == 200)
+    assert ask(first, "REGISTER") == 200
+    wait_for(lambda: ask(second, "REGISTER") == 200)  # once it has the first one's user
     handset.says = "200 OK"
     before = len(numbers(handset))
     wait_for(lambda: call(second, user) == 200 and len(numbers(handset)) > before)
