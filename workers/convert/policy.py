@@ -323,7 +323,7 @@ class Policy:
 
     def _waiting(self, called: list[str]) -> set[str]:
         """The functions that wait for something, or for one that does."""
-        texts = {self._name(key): flat(self.translator.found[key].nodes) for key in called}
+        texts = {self._name(key): _code(self.translator.found[key].nodes) for key in called}
         found = {name for name, text in texts.items() if "await " in text}
         if any(_ARMED.search(text) for text in texts.values()):  # whichever it is
             found |= {
@@ -344,7 +344,7 @@ class Policy:
         if not self.waiting:
             return text
         names = "|".join(map(re.escape, sorted(self.waiting, key=len, reverse=True)))
-        return re.sub(rf"(?<![.\w])({names})(?=\(\s*request)", r"await \1", text)
+        return _in_code(rf"(?<![.\w])(?:{names})(?=\(\s*request)", r"await \g<0>", text)
 
     def _constants(self, body: str) -> str:
         found = [
@@ -355,6 +355,17 @@ class Policy:
         return "\n" + "\n".join(found) + "\n" if found else ""
 
 
+def _code(nodes: Nodes) -> str:
+    """All that a tree says, without its quoted texts."""
+    return re.sub(_NO_CODE, "", flat(nodes))
+
+
+def _in_code(pattern: str, new: str, text: str) -> str:
+    """`re.sub()` that leaves quoted texts and comments alone."""
+    return re.sub(f"({_NO_CODE})|{pattern}", lambda found: found[1] or found.expand(new), text)
+
+
+_NO_CODE: Final = r""""(?:\\.|[^"\\\n])*"|'(?:\\.|[^'\\\n])*'|#.*"""
 _ARMED: Final = re.compile(r"\bon_failure\(")
 _SAYS_SO: Final = re.compile(  # a last condition that is the result
     r"^(    )if ((?:await )?\w+\([^()]*\)):\n        return True\n    return False$", re.MULTILINE
@@ -412,15 +423,15 @@ def without(nodes: Nodes, left_out: Fork) -> Nodes:
 
 
 def replace_in(nodes: Nodes, old: str, new: str) -> None:
-    """Say something else wherever it stands."""
+    """Say something else wherever it stands as code."""
     for node in nodes:
         if isinstance(node, Line):
-            node.text = node.text.replace(old, new)
+            node.text = _in_code(re.escape(old), new, node.text)
         elif isinstance(node, Fork):
-            node.test = node.test._replace(text=node.test.text.replace(old, new))
+            node.test = node.test._replace(text=_in_code(re.escape(old), new, node.test.text))
             replace_in([*node.then, *node.other], old, new)
         elif isinstance(node, Loop):
-            node.test = node.test._replace(text=node.test.text.replace(old, new))
+            node.test = node.test._replace(text=_in_code(re.escape(old), new, node.test.text))
             replace_in(node.body, old, new)
 
 
