@@ -308,8 +308,9 @@ def _begin_immediate(connection: Connection) -> None:
 
 
 def shown(url: URL) -> str:
-    """A URL as it may be shown: without its password."""
-    return url.render_as_string(hide_password=True)
+    """A URL as it may be shown: without passwords, which drivers also take behind its ?."""
+    hidden = [name for name in url.query if "passw" in name.lower()]
+    return url.difference_update_query(hidden).render_as_string(hide_password=True)
 
 
 def count_statements(counters: Counters, engines: Engine | type[Engine] = Engine) -> None:

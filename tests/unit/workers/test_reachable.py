@@ -163,9 +163,16 @@ def test_what_is_away_is_tried_by_one_thread_at_a_time_and_anew_after_each_failu
     assert not database.is_well()
 
 
-def test_no_password_is_in_the_name_of_a_database():
-    database = Database("mysql+mysqldb://us:secret@127.0.0.1/x", Told())  # type: ignore[arg-type]
-    assert database.name == "mysql+mysqldb://us:***@127.0.0.1/x"
+@pytest.mark.parametrize(
+    ("url", "name"),
+    [
+        ("mysql://us:secret@127.0.0.1/x", "mysql://us:***@127.0.0.1/x"),
+        ("mysql://us@127.0.0.1/x?passwd=secret&port=7", "mysql://us@127.0.0.1/x?port=7"),
+        ("postgresql+psycopg://h/x?password=a&sslpassword=b", "postgresql+psycopg://h/x"),
+    ],
+)
+def test_no_password_is_in_the_name_of_a_database(url, name):
+    assert Database(url, Told()).name == name  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("reading", [False, True])
