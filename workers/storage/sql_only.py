@@ -32,7 +32,7 @@ from proxy.versions.hlc import HybridClock
 from workers.child import Child
 from workers.clocks import wall_ms
 from workers.settings.registrar_rules import rules_of
-from workers.storage.database import BadSchema, BadStatement
+from workers.storage.database import BadSchema, BadStatement, UnknownLetters
 from workers.storage.database_clock import DatabaseClock
 from workers.storage.database_set import DatabaseSet
 from workers.storage.mirror import default_domain, home_left_out, version_at
@@ -192,6 +192,8 @@ class SqlOnly:
             rows: list[list[bytes | None]] = [[encode(bindings)]] if bindings else []
         except Unavailable:
             self.answerer.send(question, Status.UNAVAILABLE, [])
+        except UnknownLetters:  # anybody can dial them, and no row can have them
+            self.answerer.send(question, Status.ANSWERED, [])
         except (BadStatement, CorruptRecord) as error:
             self.child.log.error("lookup failed", error=error)
             self.answerer.send(question, Status.FAILED, [])

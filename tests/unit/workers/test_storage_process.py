@@ -17,6 +17,7 @@ from typing import Any
 import orjson
 import pytest
 from sqlalchemy import event, text
+from sqlalchemy.exc import DBAPIError
 
 from loadtests.phones.wire import register
 from proxy.dialog.decoded import DialogRecord, Leg
@@ -152,6 +153,17 @@ class Storage:
         """From now on the first database takes no new phone of which this is said."""
         judge = f"WHEN NEW.{column} = '{text}' BEGIN SELECT RAISE(ABORT, 'no'); END"
         self.execute(f"CREATE TRIGGER judge_{column} BEFORE INSERT ON location {judge}")
+
+    def fail(self, piece: str, code: int) -> list[str]:
+        """The first database answers statements with an error of MySQL while they are listed."""
+
+        def judge(_: Any, __: Any, statement: str, *___: Any) -> None:
+            if any(each in statement for each in pieces):
+                raise DBAPIError("", {}, Exception(code, "words"))
+
+        pieces = [piece]
+        event.listen(self.process.stores.databases[0].engine, "before_cursor_execute", judge)
+        return pieces
 
     def users(
         self, table: str = "location", column: str = "username", database: int = 0
@@ -1546,3 +1558,12 @@ def test_who_has_run_out_is_told_of_with_his_own_domain(storage):
     storage.execute("UPDATE location SET expires = 1"), events.pop(9), storage.turn(11)
     told = {Event.decode(data).who for *_, data in events.pop(9)}
     assert told == {b"alice@example.com", b"alice@b.example"}
+
+
+@pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
+def test_nobody_is_registered_by_letters_that_the_table_lacks(storage, lines):
+    """Anybody can dial them, and OpenSIPS' tables are often in latin1."""
+    storage.fail("location.username =", 1267)
+    found = storage.parts(Kind.LOOKUP, "\N{MUSHROOM}@example.com".encode())
+    assert found == [Part(0, Status.ANSWERED, False, [])]
+    assert not any("lookup failed" in line for line in lines)
