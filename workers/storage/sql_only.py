@@ -227,6 +227,7 @@ class SqlOnly:
         """The clock of the database in use; SQLite's and the server's may be in one list."""
         name = connection.dialect.name
         if name not in self.clocks:
-            self.clocks[name] = DatabaseClock(connection.dialect)
-            self.clocks[name].read(connection)
+            clock = DatabaseClock(connection.dialect)
+            clock.read(connection)
+            self.clocks[name] = clock
         return self.clocks[name]

@@ -1567,3 +1567,14 @@ def test_nobody_is_registered_by_letters_that_the_table_lacks(storage, lines):
     found = storage.parts(Kind.LOOKUP, "\N{MUSHROOM}@example.com".encode())
     assert found == [Part(0, Status.ANSWERED, False, [])]
     assert not any("lookup failed" in line for line in lines)
+
+
+@pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
+def test_a_database_that_was_lost_before_it_told_its_zone_is_asked_for_it_again(tokyo, storage):
+    here, began = Address.parse(b"127.0.0.1", 5070).sockaddr, time.strftime("%F %T")
+    storage.process.stores.databases[1].breaker.allowed = False
+    failing = storage.fail("localtime", 2006)
+    storage.turn(), failing.clear()
+    storage.process.stores.databases[0].answered()
+    storage.ask(Kind.REGISTER, register("a", 5071, domain="example.com"), here, b"127.0.0.1:5060")
+    assert min(storage.users(column="last_modified")) >= began
