@@ -143,7 +143,8 @@ class Sending:
     def acknowledge(self, position: int, credit: int, whole: bool, now: int) -> None:
         """The peer has committed everything up to `position`."""
         self.window = credit
-        self.whole = whole
+        if position >= self.acked:  # else it has not heard yet that some changes were skipped
+            self.whole = whole
         if position <= self.acked:
             return
         self.acked = position
@@ -207,4 +208,4 @@ class Link:
         if not self.next_hop:
             return self.following.state == LinkState.DOWN
         is_following = self.following.state == LinkState.FOLLOWING and not self.following.quarantine
-        return is_following and self.sending.started and not self.sending.under_way
+        return is_following and self.sending.whole and not self.sending.under_way

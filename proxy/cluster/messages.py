@@ -27,7 +27,8 @@ resumes when the epoch is ours and the position is still in our backlog; else th
 from now on, and the peer has to compare. With greeting 0, which nobody asked: changes come from
 this position; compare, unless it is where you are. A node sends it to a peer that has fallen
 behind its backlog, and to one that has been in reach for a second without a HELLO: that one has
-not noticed that it was out of reach.
+not noticed that it was out of reach. While no change is under way, it is repeated each second
+until an ACK of that position says `whole`.
 
 Empty: it stays. DATA is taken in CATCHING_UP and FOLLOWING only. The table is in
 `proxy/cluster/link.py`.

@@ -237,8 +237,16 @@ class Replication:
         self.wire.send(link, FrameKind.HELLO, 0, hello.encode())
 
     def remind(self, link: Link, now: int) -> None:
-        """A peer that does not ask has not noticed that we lost it for a moment, or forgot it."""
-        if not link.sending.started and now - link.waits_since >= 2 * self.settings.pace.hello:
+        """Say where our changes are, until the peer says that it lacks nothing.
+
+        One that does not ask has not noticed that we lost it for a moment, or forgot it. And where
+        no change follows, nothing else shows that this word, or the answer to it, was lost.
+        """
+        sending = link.sending
+        if sending.started and (sending.whole or sending.acked < self.backlog.head):
+            return
+        since = sending.progress_at if sending.started else link.waits_since
+        if now - since >= 2 * self.settings.pace.hello:
             link.waits_since = now
             self._skip_ahead(link, now)
             self.wire.tallies["reminders"] += 1

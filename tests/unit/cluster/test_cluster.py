@@ -277,6 +277,30 @@ def test_who_misses_more_than_is_remembered_has_to_compare(has, answer):
     assert [decode(data).kind for _, _, data in pair.clusters[1].ready()] == [answer]
 
 
+@pytest.mark.parametrize("lost", [FrameKind.WELCOME, FrameKind.ACK])
+@pytest.mark.parametrize("why", ["ring overrun", "forgotten"])
+def test_who_has_to_compare_is_reminded_until_it_says_that_it_lacks_nothing(pair, why, lost):
+    one = pair.clusters[1]
+    pair.stores[1].overrun = why == "ring overrun"
+    pair.keep = lambda source, target, frame: source == 2  # which notices nothing
+    one.set_peers(() if why == "forgotten" else (2,), {})
+    pair.put(1, b"call")
+    pair.run(10)
+    one.set_peers((2,), {})
+    pair.run(500, 50)
+    pair.keep = lambda source, target, frame: frame.kind != lost
+    pair.run(2_500, 50)
+    pair.say(FrameKind.ACK, 2, 1, Ack(pair.epochs[1], 32, False, True).encode(), 0)  # an old one
+    assert standing(one, one.links[2], pair.now) == "compares, catching up"
+    pair.keep = everything
+    pair.run(1_500, 50)
+    assert pair.holds(2, b"call")
+    assert standing(one, one.links[2], pair.now) == "has everything"
+    pair.frames.clear()
+    pair.run(1_500, 50)
+    assert not pair.sent(FrameKind.WELCOME)
+
+
 def test_a_table_that_is_taken_out_stays_so_and_costs_no_other_its_changes(pair):
     cluster = pair.clusters[2]
     for enabled in (True, False, False):
