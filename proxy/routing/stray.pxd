@@ -28,6 +28,8 @@ cpdef pass_back(WorkerContext worker, Address address, int towards, Address sour
 cpdef pass_ack(Request request, bint renames)
 @cython.locals(status=int)
 cdef bint is_wanted(Message response) except *
+@cython.locals(upstream=Message)
+cdef bint is_overtaken(WorkerContext worker, Message response) except *
 @cython.locals(contact=bytes, reached=bytes, route=bytes)
 cdef tuple edits_of(WorkerContext worker, Message response, Address source, int listener)
 @cython.locals(relay=Relay, calls=CallTracker, target=Target, address=Address, way=int,

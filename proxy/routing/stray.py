@@ -42,7 +42,7 @@ from proxy.routing.worker_context import WorkerContext
 from proxy.sip.address import Address
 from proxy.sip.header_ids import CONTACT, MAX_BREADTH, RECORD_ROUTE, ROUTE, VIA
 from proxy.sip.headers import parse_via
-from proxy.sip.message import Message
+from proxy.sip.message import Message, parse
 from proxy.sip.patching import forwarded_response
 from proxy.sip.uri import parse_uri
 
@@ -72,7 +72,7 @@ def send_back(worker: WorkerContext, message: Message, source: Address, listener
             message.branch, below.branch, origin, message
         ):
             towards = worker.identity.listener_for(address, listener)
-            if towards >= 0:
+            if towards >= 0 and not is_overtaken(worker, message):
                 go_on = partial(pass_back, worker, address, towards, source, listener)
                 if not awaits_engine(worker, message, go_on, address):
                     go_on(message)
@@ -107,6 +107,17 @@ def is_wanted(response: Message) -> bool:
     """RFC 4320 §4: no 1xx but 100, and no 408, for a request other than INVITE."""
     status = response.status
     return response.cseq_method == "INVITE" or status == 100 or (status >= 200 and status != 408)
+
+
+def is_overtaken(worker: WorkerContext, response: Message) -> bool:
+    """Whether this is the failure of a branch that was given up here, and by no dead worker.
+
+    Its request is known then, and has had its final answer or will get that of another branch.
+    """
+    if response.status < 300:
+        return False
+    upstream = parse(forwarded_response(response, (), b""))
+    return worker.layer.server_of(upstream, response.cseq_method) is not None
 
 
 def edits_of(

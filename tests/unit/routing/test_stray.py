@@ -189,3 +189,18 @@ def test_a_contact_that_we_have_shown_leads_to_its_phone_outside_the_call_as_wel
     (answer,) = kit.answer(kit.request("INVITE", BOB)[-1], 200)
     (sent,) = kit.request("OPTIONS", str(answer.header("Contact")).strip("<>"))
     assert str(sent) == f"198.51.100.2:5060 OPTIONS {BOB}"
+
+
+@pytest.mark.parametrize("first", ["record_route()", "hide(True)"])
+@pytest.mark.parametrize(("method", "seconds"), [("INVITE", 33), ("MESSAGE", 5)])
+@pytest.mark.parametrize("status", [300, 503])
+def test_who_refuses_after_he_was_given_up_ends_nothing(tmp_path, first, method, seconds, status):
+    """The next address has the request by then, and its answer is the only one."""
+    names = {"gw.example.net": ["192.0.2.50:5060", "192.0.2.51:5060"]}
+    kit = with_policy(tmp_path, f"request.{first}\nrequest.relay()", names=names, profiles=[])
+    slow, second = kit.request(method, "sip:1@gw.example.net")[-1], kit.advance(4.1)[-1]
+    kit.answer(second, 180), kit.advance(seconds - 4)
+    assert kit.answer(slow, status) == []
+    assert [each.line for each in kit.answer(second, 200)] == ["200 Answer"]
+    assert kit.answer(slow, status) == []
+    assert (kit.count("core:drop_replies"), kit.world.dialog_table.gauges()[1]) == (2, seconds > 5)
