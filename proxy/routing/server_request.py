@@ -228,7 +228,7 @@ class ServerRequest(Server):
         self.answer(status, reason.encode() or reason_phrase(status), headers, b"")
         calls = self.worker.calls
         if self.context is not None:
-            self.context.end(status, self.worker.now)
+            self.end_fork(self.context, status)
         elif calls is not None:
             calls.refused(self.relaying, status)
 
@@ -470,7 +470,7 @@ class ServerRequest(Server):
             context.cancel(reason, now)
             if context.open == 0 and not context.final_status and not self.answered:
                 self.refuse(487)  # nothing rings, and the policy waits for something else
-                context.end(487, now)
+                self.end_fork(context, 487)
         elif not self.answered:
             self.refuse(487)
 
@@ -490,13 +490,19 @@ class ServerRequest(Server):
             if calls is not None:
                 calls.refused(self.relaying, self.answered)
         elif self.answered:
-            context.end(self.answered, self.worker.now)
+            self.end_fork(context, self.answered)
         elif self.dropped:
-            context.end(500, self.worker.now)
+            self.end_fork(context, 500)
             if self.server is not None:
                 self.worker.layer.abandon(self.server)
         elif context.open == 0 and not context.final_status:
             self.pass_on(context)
+
+    def end_fork(self, context: Fork, status: int) -> None:
+        """The request has had an answer of ours, or gets none: nobody need ring on."""
+        if self.relaying.dialog is not None and not self.in_dialog:
+            context.calls = self.worker.calls  # the record may be younger than the relay
+        context.end(status, self.worker.now)
 
     def let_go(self) -> None:
         """Another worker has the request, or its caller has had the answer."""
@@ -521,12 +527,17 @@ class ServerRequest(Server):
         """The policy has thought of nothing else: the best failure goes upstream."""
         if not self.in_dialog and self.relaying.dialog is None:
             remembering.failed(self)
+        elif not self.in_dialog:
+            context.calls = self.worker.calls  # the record may be younger than the relay
         context.forward_best(self.worker.now)
 
     def succeeded(self, context: Fork, now: float) -> None:
         """The fork has a 2xx, which has gone upstream."""
         self.answered = context.final_status
         self.context = None  # which holds on to us for what the callee repeats
+        if context.calls is None and self.relaying.dialog is not None and not self.in_dialog:
+            # A record that was made while it rang: nothing will tell it when the call is over.
+            self.relaying.dialog.failed(self.answered)
         if self.relaying.path:
             remember(self)
         outcome = self.outcome

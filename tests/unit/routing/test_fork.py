@@ -664,6 +664,30 @@ def test_a_call_whose_policy_fails_before_it_goes_on_leaves_its_profile(tmp_path
     assert Server(kit.world.worker).profile_size("caller") == 0
 
 
+@pytest.mark.parametrize(
+    ("then", "status", "code"),
+    [
+        ("pass", 486, 486),
+        ("pass", 200, 200),
+        ("await outcome", 486, 486),
+        ("await outcome; request.reply(404)", 486, 404),
+        ("await outcome; request.drop()", 486, 500),
+        ("await outcome; raise KeyError", 486, 500),
+        ("await request.sleep(9)", 486, 487),
+    ],
+)
+def test_a_call_that_joins_a_profile_while_it_rings_leaves_it(tmp_path, then, status, code):
+    """Its INVITE has gone on without our Route, so no BYE will say when it is over."""
+    policy = f"outcome = request.relay(); request.join_profile('caller', 'alice'); {then}"
+    kit = with_policy(tmp_path, policy, profiles=["caller"])
+    invite = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
+    assert Server(kit.world.worker).profile_size("caller") == 1
+    kit.answer(invite, status), kit.hang_up()
+    assert Server(kit.world.worker).profile_size("caller") == 0
+    ((key, _),) = kit.world.dialog_table.scan(0, 99)[0]
+    assert kit.world.worker.dialogs.open(key).record().end_code == code
+
+
 def test_a_tracked_call_follows_who_moves_in_his_answer_to_an_update(tmp_path):
     kit = with_policy(tmp_path, "request.record_route()\nrequest.relay()", profiles=[])
     (answer,) = kit.answer(kit.request("INVITE", "sip:bob@192.0.2.2")[-1], 200)
