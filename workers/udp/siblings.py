@@ -47,7 +47,7 @@ BEHIND: Final = b";branch="
 CANCELLED: Final = 487
 UNTOLD: Final = -1  # in a node's place
 LOOK_SECONDS: Final = 0.02
-LOOKS: Final = 15  # then the phone is about to repeat itself
+LOOKS: Final = 15  # for as long as news may take
 MOST_EARLY: Final = 1_000
 MOST_ELSEWHERE: Final = 10_000
 LONGEST: Final = 5  # digits of a node's number
@@ -173,6 +173,9 @@ class Early(Timed):
         self.siblings = siblings
         self.stray = stray
         self.looks = 0
+        self.most_looks = LOOKS
+        if stray.data.startswith(b"CANCEL "):  # an INVITE is told of when it has waited so long
+            self.most_looks += round(siblings.worker.trying_after / LOOK_SECONDS)
 
     def wait(self) -> bool:
         """Whether there is room for it."""
@@ -190,7 +193,7 @@ class Early(Timed):
     def fire(self, timer: int, now: float) -> None:
         """It goes to who has the call, or after a while to this node, which knows none."""
         node = self.siblings.whose(self.stray.data)
-        if node == UNTOLD and self.looks < LOOKS:
+        if node == UNTOLD and self.looks < self.most_looks:
             self.look_again(now)
             return
         self.siblings.early -= 1

@@ -49,6 +49,7 @@ class Node:
             ]
         )
         self.world = self.flow.world
+        self.world.worker.trying_after = 0.2
         self.mailbox = Mailbox.open(1 << 16)
         self.siblings = siblings_at(self.world, self.mailbox)
 
@@ -235,10 +236,21 @@ def test_a_cancel_of_a_call_that_nobody_knows_stays_here(node):
     node.flow.phones["alice"].request("INVITE", "sip:bob@example.com")
     assert node.siblings.takes(0, PHONE, node.flow.phones["alice"].cancel())
     told = []
-    for _ in range(3):
-        node.flow.run(["wait 0.2"])
+    for pause in (0.49, 0.02, 1):
+        node.flow.run([f"wait {pause}"])
         told.append(node.told())
     assert told == [0, 2, 0]
+
+
+def test_the_news_of_a_waiting_invite_has_as_long_as_any_to_meet_its_cancel(node):
+    """Its node tells the others after 0.2 s, and news may take 0.3 s."""
+    alice = node.flow.phones["alice"]
+    invite, cancel = alice.request("INVITE", "sip:bob@example.com"), alice.cancel()
+    assert node.siblings.takes(0, PHONE, cancel)
+    node.flow.run(["wait 0.49"])
+    node.siblings.hear(b"\1\0" + invite)
+    node.flow.run(["wait 0.02"])
+    assert node.told(cancel) == 1
 
 
 def test_a_node_that_follows_no_calls_sees_to_all_of_them(tmp_path):
