@@ -118,7 +118,7 @@ def _is_next(scope: Scope, call: Call) -> bool:
     """Whether a call takes the next gateway of the same set; another set is another relay."""
     if call.name not in ("load_balance", "lb_start"):
         return call.name in NEXT
-    return bool(call.arguments) and text_of(call.arguments[0]).strip("\"'") in _balanced(scope)
+    return first(scope, call) in _balanced(scope)
 
 
 def _balanced(scope: Scope) -> set[str]:
