@@ -46,6 +46,9 @@ back to that position, at most once in 100 ms, and takes the receiver for one th
 until it says so again. What is not acknowledged within 400 ms is sent again, each time after
 twice as long, up to 2 s.
 
+A node that has a table switched off is never `whole`, and its `stable` stands still: all nodes
+keep their tombstones as if it were away, until it has compared again.
+
 A sender remembers its last 65,536 changes. A peer that is further behind, or a change ring that
 was overrun, is answered with WELCOME 0. A slow peer costs its sender no memory beyond this, and
 no worker ever waits for one.

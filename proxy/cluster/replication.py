@@ -201,7 +201,7 @@ class Replication:
 
     def _mark(self, wall: int) -> None:
         """Up to which moment every peer has what changed here; to be said when all is in."""
-        if not self.is_drained:
+        if not self.is_drained or self.disabled:  # of such a table, peers confirm what they lack
             return
         head = self.backlog.head
         if not self._marks or self._marks[-1][0] < head:
@@ -436,7 +436,7 @@ class Replication:
         if not link.owes_ack:
             return
         following = link.following
-        whole = following.state == LinkState.FOLLOWING and not link.gap
+        whole = following.state == LinkState.FOLLOWING and not link.gap and not self.disabled
         ack = Ack(following.epoch, self.settings.window, link.gap, whole)
         self.wire.send(link, FrameKind.ACK, following.position, ack.encode())
         link.owes_ack = link.gap = False

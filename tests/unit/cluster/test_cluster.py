@@ -317,6 +317,29 @@ def test_a_table_that_is_taken_out_stays_so_and_costs_no_other_its_changes(pair)
     assert cluster.replication.disabled == set()
 
 
+@pytest.mark.parametrize("remover", [1, 2])
+def test_a_removal_is_kept_until_a_node_that_had_its_table_out_has_it(remover):
+    """Else the record would come back from there."""
+    pair = Trio(max_lead_ms=100, pace=Pace(seed_wait=0, tombstone_least_s=0))
+
+    def may_forget() -> list[bool]:
+        pair.run(2_000, 50)
+        both = pair.clusters.values()
+        return [each.replication.tombstones_before(pair.wall(1)) > removed for each in both]
+
+    pair.put(1, b"call")
+    pair.run(2_000, 50)
+    pair.clusters[2].set_capability(DESTINATIONS, False, pair.now)
+    removed = pair.put(remover, b"call", None)
+    assert may_forget() == [False, False]
+    pair.keep = lambda source, target, frame: (frame.kind, target) != (FrameKind.SYNC_ASK, remover)
+    pair.clusters[2].set_capability(DESTINATIONS, True, pair.now)
+    assert may_forget() == [False, False], "the other one has yet to compare"
+    pair.keep = everything
+    assert may_forget() == [True, True]
+    assert pair.stores[1].records == pair.stores[2].records
+
+
 def test_only_the_answer_to_the_last_greeting_counts():
     pair = Trio()
     pair.keep = lambda s, t, frame: frame.kind != FrameKind.WELCOME
