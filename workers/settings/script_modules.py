@@ -12,6 +12,7 @@ from types import CodeType, ModuleType
 from typing import Final
 
 OURS: Final = {"proxy", "workers"}
+INSTALLED: Final = [Path(sysconfig.get_path(name)) for name in ("stdlib", "purelib", "platlib")]
 
 
 def named_in(script: CodeType, namespace: dict[str, object]) -> frozenset[str]:
@@ -54,7 +55,6 @@ def codes_in(code: CodeType) -> Iterator[CodeType]:
 
 def modules_of(names: dict[str, object]) -> dict[Path, dict[str, object]]:
     """The modules that a script has from its own people, not from Python, packages or us."""
-    folders = [Path(sysconfig.get_path(name)) for name in ("stdlib", "purelib", "platlib")]
     found: dict[Path, dict[str, object]] = {}
     seen, left = set(), [names]
     while left:
@@ -65,7 +65,7 @@ def modules_of(names: dict[str, object]) -> dict[Path, dict[str, object]]:
                 continue
             seen.add(name)
             path = Path(getattr(module, "__file__", None) or "")
-            if path.suffix == ".py" and not any(path.is_relative_to(each) for each in folders):
+            if path.suffix == ".py" and not any(path.is_relative_to(each) for each in INSTALLED):
                 found[path] = vars(module)
                 left.append(vars(module))
             elif not path.name and hasattr(module, "__path__"):  # a folder without __init__.py
