@@ -115,24 +115,34 @@ def sources() -> list[Path]:
     )
 
 
+@cache
 def module_name(path: Path) -> str:
     """The dotted name of a source: a package for its __init__."""
     parts = path.relative_to(ROOT).with_suffix("").parts
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
 
 
-@cache
-def imports(path: Path) -> tuple[str, ...]:
+def imports(path: Path) -> list[str]:
     """Every module that a source names in an import or cimport."""
-    return tuple(imports_in(path))
+    loaded, for_types = imports_in(path)
+    return loaded + for_types
 
 
-def imports_in(path: Path) -> Iterator[str]:
-    """The same, read from the file."""
+@cache
+def imports_in(path: Path) -> tuple[list[str], list[str]]:
+    """What it imports when it runs, and what for its annotations alone (`if TYPE_CHECKING`)."""
     text = path.read_text(encoding="utf-8")
-    if path.suffix in {".py", ".pyi"}:
-        yield from python_imports(ast.parse(text), module_name(path))
-        return
+    if path.suffix not in {".py", ".pyi"}:
+        return list(cython_imports(text)), []
+    found: tuple[list[str], list[str]] = [], []
+    for each in ast.parse(text).body:
+        for_types = isinstance(each, ast.If) and ast.unparse(each.test) == "TYPE_CHECKING"
+        found[for_types].extend(python_imports(each, module_name(path)))
+    return found
+
+
+def cython_imports(text: str) -> Iterator[str]:
+    """Those of a source in Cython."""
     for name, in_parentheses, on_the_line in FROM.findall(text):
         yield name
         for each in (in_parentheses or on_the_line).split(","):
@@ -143,9 +153,17 @@ def imports_in(path: Path) -> Iterator[str]:
             yield each.split(" as ")[0].strip()
 
 
-def python_imports(tree: ast.Module, importer: str) -> Iterator[str]:
+def statements(node: ast.AST) -> Iterator[ast.AST]:
+    """A node and all statements in it."""
+    yield node
+    for field in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for each in getattr(node, field, ()):
+            yield from statements(each)
+
+
+def python_imports(tree: ast.AST, importer: str) -> Iterator[str]:
     """The same of a Python syntax tree; "from a import b" names a.b too, which may be a module."""
-    for node in ast.walk(tree):
+    for node in statements(tree):
         if isinstance(node, ast.Import):
             for alias in node.names:
                 yield alias.name
@@ -232,25 +250,14 @@ STARTERS = {
 def import_graph(types: bool = False) -> dict[str, set[str]]:
     """Every module of the product with those that it loads, at whatever place in it.
 
-    With `types` also those that it names for its annotations alone (`if TYPE_CHECKING`).
+    With `types` also those that it names for its annotations alone.
     """
     graph: dict[str, set[str]] = {module_name(path): set() for path in sources()}
     for path in sources():
         importer = module_name(path)
-        found = imports(path) if types or path.suffix != ".py" else loaded(path, importer)
+        found = imports(path) if types else imports_in(path)[0]
         graph[importer] |= {each for each in found if each in graph and each != importer}
     return graph
-
-
-def loaded(path: Path, importer: str) -> Iterator[str]:
-    """What a module imports when it runs."""
-    tree = ast.parse(path.read_text(encoding="utf-8"))
-    tree.body = [
-        each
-        for each in tree.body
-        if not (isinstance(each, ast.If) and ast.unparse(each.test) == "TYPE_CHECKING")
-    ]
-    yield from python_imports(tree, importer)
 
 
 def circles(graph: dict[str, set[str]]) -> list[set[str]]:
@@ -373,7 +380,7 @@ def test_the_rules_catch_what_they_should(tmp_path):
     sample.write_text(
         "cimport cython\nfrom proxy.routing.core cimport (\n    ProxyCore,\n)\n    import os, re\n"
     )
-    assert list(imports(sample)) == [
+    assert imports(sample) == [
         "proxy.routing.core",
         "proxy.routing.core.ProxyCore",
         "cython",

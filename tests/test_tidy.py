@@ -28,7 +28,7 @@ LONG_LINES = {  # what ruff does not read
     "proxy/transaction/layer.pxd": 3,
 }
 
-NOT_OURS = {".git", ".venv", "build", "var", "__pycache__"}
+NOT_OURS = {"build", "var", "__pycache__"}
 TEXT = {".c", ".cfg", ".md", ".pxd", ".py", ".pyi", ".pyx", ".toml", ".txt", ".xml", ".yaml"}
 SCRIPTS = ("run", "test", ".ci/prepare", ".ci/run")
 BANNED_NAMES = re.compile(
@@ -57,15 +57,15 @@ SLEEPERS = {
 }
 
 
-def files() -> Iterator[Path]:
+def files(folder: Path = ROOT) -> Iterator[Path]:
     """Every text file of the project."""
-    for path in sorted(ROOT.rglob("*")):
-        inside = path.relative_to(ROOT).parts
-        if NOT_OURS.intersection(inside) or any(part.endswith(".egg-info") for part in inside):
+    for path in sorted(folder.iterdir()):
+        is_hidden = path.name.startswith(".") and path.name != ".ci"
+        if is_hidden or path.name in NOT_OURS or path.suffix == ".egg-info":
             continue
-        if any(part.startswith(".") and part != ".ci" for part in inside):
-            continue
-        if path.is_file() and (path.suffix in TEXT or str(path.relative_to(ROOT)) in SCRIPTS):
+        if path.is_dir():
+            yield from files(path)
+        elif path.suffix in TEXT or named(path) in SCRIPTS:
             yield path
 
 
