@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import sys
 from collections.abc import Iterator
 
@@ -18,6 +19,8 @@ settings.register_profile(
 )
 settings.load_profile("sipherd")
 allow_descriptors()  # each worker that a test makes has a dozen files
+gc.set_threshold(50_000)  # else a tenth of the time goes into looking at what is still in use
+os.environ["SSL_CERT_FILE"] = os.devnull  # else each TLS client reads all public authorities first
 
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:

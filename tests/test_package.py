@@ -90,7 +90,7 @@ def clone(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
     """
     place = tmp_path_factory.mktemp("clones")
     compiler = place / "cc"
-    compiler.write_text(f'#!/bin/sh\necho "$@" >>{place}/calls\nexec gcc "$@"\n')
+    compiler.write_text(f'#!/bin/sh\necho "$@" >>{place}/calls\nexec gcc "$@" -O0\n')
     compiler.chmod(0o755)
 
     def make(name: str) -> Path:

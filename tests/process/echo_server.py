@@ -1,6 +1,11 @@
 """The real supervisor, timekeeper and control; workers that are real, or do as they are told."""
 
+# ruff: noqa: E402
 from __future__ import annotations
+
+import gc
+
+gc.disable()  # until the first fork, as `sipherd run` has it
 
 import os
 import select

@@ -11,6 +11,7 @@ import sqlite3
 import subprocess
 import sys
 import sysconfig
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -88,6 +89,7 @@ def test_another_version_takes_over_and_commands_get_their_answers_meanwhile(run
             while " upgraded version=2 before=1" not in running.log:
                 assert running.ctl("version")
                 asked += 1
+                time.sleep(0.01)
             return asked
 
         assert min(operators.map(ask_on, range(4))) > 1
