@@ -159,6 +159,8 @@ class Event(NamedTuple):
     def is_known_as(self, before: Event) -> bool:
         """Whether it is that very event, told twice."""
         is_same = self[:4] == before[:4] and self.call_id == before.call_id
+        if is_same and not self.call_id:  # several phones of a user may run out in one second
+            is_same = self.names == before.names and self.phrase == before.phrase
         return is_same and self.kind != EventKind.REFUSED  # those may come at the same moment
 
     def repeats(self, before: Event) -> bool:

@@ -261,6 +261,19 @@ def test_what_is_known_is_not_added_again():
     assert history.find(ALICE, 9) == [call(2), call(1)], "nor counted"
     assert history.add(call(2, call_id=b"another@x")), "two calls at the same moment"
     assert history.add(call(2, other=b"carol@x")), "and one that has gone to two"
+    assert not history.add(call(1, source=b"")), "a call is known by its Call-ID"
+
+
+def test_each_phone_of_a_user_runs_out_by_itself_also_in_the_same_second():
+    history = History.create(None, SMALLEST)
+    desk = Event(EventKind.EXPIRED, NOON, ALICE, source=b"192.0.2.1:5060", phrase=b"desk")
+    home = desk._replace(source=b"192.0.2.2:5060")
+    beside = desk._replace(source=b"192.0.2.1:5062", phrase=b"app")
+    assert [history.add(each) for each in (desk, home, beside)] == [True] * 3
+    for each in (desk, home, beside):
+        assert not history.add(each._replace(node=2)), "another node has seen it, too"
+    assert [*history.events()] == [desk, home, beside]
+    assert history.find(b"192.0.2.2", 9) == [home]
 
 
 def test_what_is_too_old_goes():
