@@ -7,7 +7,10 @@ from pathlib import Path
 import pytest
 from pydantic import ValidationError
 
+from proxy.constants import TCP
 from proxy.gateways.gateway import GatewayEntry
+from proxy.routing.identity import Identity
+from proxy.sip.address import address_by
 from proxy.sip.header_ids import RECORD_ROUTE
 from tests.unit.gateways.test_logins import by_callee
 from tests.unit.routing.bench import with_policy
@@ -234,3 +237,15 @@ def test_what_a_section_says_of_an_account_holds_for_the_row_of_that_name(uri, w
 def test_what_is_no_name(name: str) -> None:
     with pytest.raises(ValidationError, match="is no host name with a port"):
         GatewaySettings.model_validate({"uri": "sip:192.0.2.50", "our_name": name})
+
+
+def test_our_name_says_the_transport_by_which_the_gateway_is_reached(tmp_path: Path) -> None:
+    members = {"north": {"uri": "sip:192.0.2.50;transport=tcp", "our_name": NAME}}
+    policy = "request.record_route(); await request.relay_to('carriers')"
+    kit = with_policy(tmp_path, policy, gateways={"carriers": {"members": members}})
+    (here,) = kit.world.listeners
+    kit.world.worker.identity = Identity([here], (b"example.com",), (address_by(here, TCP),))
+    invite = kit.request("INVITE", "sip:+49@example.com")[-1]
+    assert invite.header("Contact") == f"<sip:alice@{NAME};transport=tcp>"
+    assert invite.message.values(RECORD_ROUTE)[1].startswith(b"<sip:192.0.2.100:5060;lr;r2=on;did=")
+    assert invite.data.count(b";caller-at=") == 1, "one of two Routes says it"

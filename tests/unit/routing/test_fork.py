@@ -13,7 +13,7 @@ from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.limits.bounds import BRANCHES
 from proxy.registrar.lookup import target_for
 from proxy.routing.called_contact import target_reached
-from proxy.routing.fork_branch import best, merged_challenges, still_at, where_is
+from proxy.routing.fork_branch import best, grouped, merged_challenges, still_at, where_is
 from proxy.routing.server import Server
 from proxy.sip.message import parse
 from proxy.sip.patching import response
@@ -124,6 +124,21 @@ def test_the_messages_of_failures_are_not_kept_for_timer_c(tmp_path):
     assert [branch.response for branch in context.branches] == [None] * 3
     assert {branch.datagram for branch in context.branches} == {b""}
     assert [branch.context for branch in context.branches] == [None] * 3
+
+
+def test_nor_any_message_once_somebody_has_answered(tmp_path):
+    flow = ringing(tmp_path, ("1.0", "1.0", "1.0"))
+    request = flow.world.layer.servers.of("INVITE")[0].user
+    context = request.context
+    flow.run(["reply bob 202", "reply bob2 487"])
+    assert (request.context, context.relay, context.branches[0].datagram) == (None, None, b"")
+    kept = [(branch.status, branch.response) for branch in context.branches]
+    assert kept == [(202, None), (487, None), (0, None)]
+
+
+def test_news_reach_a_second_phone_at_once_whatever_its_q(tmp_path):
+    flow = ringing(tmp_path, ("1.0", "0.5", "0.5"), "NOTIFY")
+    assert [len(flow.phones[name].received) for name in PHONES] == [1, 1, 1]
 
 
 def test_a_phone_has_rung_since_its_first_180(tmp_path):
@@ -274,8 +289,8 @@ def test_an_answer_counts_that_crosses_a_refusal_of_the_policy(tmp_path):
     kit = kit_of(tmp_path, "request.relay(request.lookup()[:1]); request.reply(480)")
     _, invite, refusal = kit.request("INVITE", "sip:bob@example.com", listener=1)
     assert refusal.message.status == 480
-    (answer,) = kit.answer(invite, 200)
-    assert (str(answer), answer.listener) == ("192.0.2.1:5060 200 Answer", 1)
+    (answer,) = kit.answer(invite, 299)
+    assert (str(answer), answer.listener) == ("192.0.2.1:5060 299 Answer", 1)
 
 
 def test_who_rings_too_late_is_cancelled_and_not_heard(tmp_path):
@@ -437,6 +452,13 @@ def test_a_redirection_is_for_the_policy_that_goes_on(tmp_path, status):
     assert kit.answer(second, 486)[-1].line == "486 Answer"
 
 
+def test_so_are_the_redirections_of_all_phones(tmp_path):
+    kit = kit_of(tmp_path, "for _ in range(2): await request.relay(request.lookup())")
+    _, *invites = kit.request("INVITE", "sip:bob@example.com")
+    again = [kit.answer(each, 302) for each in invites][-1][1:]
+    assert [kit.answer(each, 486) for each in again][-1][-1].line == "486 Answer"
+
+
 def test_the_policy_hears_the_best_of_relays_that_were_joined(tmp_path):
     lines = (
         "request.relay(request.lookup()[:1])",
@@ -465,6 +487,7 @@ def test_of_too_many_targets_the_best_are_tried(tmp_path):
     assert [kit.answer(each, 480) for each in others][-1][-1].line == "480 Answer"
     said = {"to": b"sip:all@example.com", "tried": BRANCHES, "left_out": 3}
     assert kit.log == [f"too many targets {said}"]
+    assert [len(group) for group in grouped([target_for(b"sip:a")] * (BRANCHES + 1))] == [BRANCHES]
 
 
 @pytest.mark.parametrize("rings_after", [1e-9, 0.0005, 0.001, 0.0015, 0.5, 0.9995])
@@ -493,7 +516,8 @@ def test_timer_c_has_the_time_of_its_setting_since_a_phone_was_heard_last(tmp_pa
     ringing = kit.request("INVITE", "sip:bob@example.com")[-1]
     kit.advance(0.5)
     kit.answer(ringing, 180)
-    assert ringing.to in {one.to for one in kit.advance(13) if "CANCEL" in one.line}
+    sent = [{one.message.branch for one in kit.advance(time)} for time in (11.9, 1.1)]
+    assert [ringing.message.branch in each for each in sent] == [False, True]
 
 
 def test_the_next_address_of_a_name_has_its_turn_after_the_time_of_its_setting(tmp_path):
@@ -673,6 +697,7 @@ def test_a_call_whose_policy_fails_before_it_goes_on_leaves_its_profile(tmp_path
         ("await outcome; request.reply(404)", 486, 404),
         ("await outcome; request.drop()", 486, 500),
         ("await outcome; raise KeyError", 486, 500),
+        ("await outcome; request.lookup('sip:a@b@c')", 486, 400),
         ("await request.sleep(9)", 486, 487),
     ],
 )
@@ -694,3 +719,60 @@ def test_a_tracked_call_follows_who_moves_in_his_answer_to_an_update(tmp_path):
     kit.answer(kit.follow_up(answer, "UPDATE")[-1], 200, headers={"Contact": "<sip:new@192.0.2.2>"})
     ((key, _),) = kit.world.dialog_table.scan(0, 99)[0]
     assert kit.world.worker.dialogs.open(key).record().callees[0].contact == b"sip:new@192.0.2.2"
+
+
+TWO_ADDRESSES = {"gw.example.net": ["192.0.2.50:5060", "192.0.2.51:5060"]}
+
+
+@pytest.mark.parametrize("status", [500, 502, 504, 603])
+def test_no_failure_but_503_is_one_for_the_next_address(tmp_path, status):
+    """RFC 3263 §4.3."""
+    kit = with_policy(tmp_path, "request.relay()", names=TWO_ADDRESSES)
+    (first,) = kit.request("MESSAGE", "sip:1@gw.example.net")
+    assert [each.line for each in kit.answer(first, status)] == [f"{status} Answer"]
+
+
+def test_nor_is_one_that_comes_when_its_relay_is_over(tmp_path):
+    policy = "await request.relay(timeout=1); await request.sleep(9)"
+    kit = with_policy(tmp_path, policy, names=TWO_ADDRESSES)
+    (first,) = kit.request("MESSAGE", "sip:1@gw.example.net")
+    kit.advance(1.1)
+    assert kit.answer(first, 503) == []
+
+
+def test_the_time_of_a_relay_that_has_failed_does_not_end_the_next(tmp_path):
+    lines = "await request.relay(timeout=5)", "outcome = await request.relay()"
+    kit = with_policy(tmp_path, "\n".join([*lines, "request.log(str(outcome.status))"]))
+    second = kit.answer(kit.request("INVITE", "sip:bob@192.0.2.2")[-1], 486)[-1]
+    kit.answer(second, 180)
+    assert kit.advance(6) == []
+    kit.answer(second, 202)
+    assert [line.split()[0] for line in kit.log] == ["202"]
+
+
+def test_groups_share_the_breadth_of_what_has_been_here_before(tmp_path):
+    kit = kit_of(tmp_path, "request.relay(request.lookup())")
+    kit.register("sip:bob@example.com", "sip:bob@192.0.2.4:5060", q="0.5")
+    vias = [f"192.0.2.{host};branch=z9hG4bK{host}" for host in (1, 100, 9)]
+    _, *invites = kit.receive(request(uri="sip:bob@example.com", vias=(*vias,)).data)
+    assert [each.header("Max-Breadth") for each in invites] == ["15", "15"]
+
+
+@pytest.mark.parametrize(("method", "status"), [("INVITE", 408), ("MESSAGE", 100)])
+def test_what_a_fork_says_itself_tells_a_caller_where_he_is(tmp_path, method, status):
+    """RFC 3581 §4."""
+    kit = with_policy(tmp_path, "request.relay(timeout=6)")
+    kit.receive(request(method, vias=("10.0.0.7;branch=z9hG4bKa;rport",)).data)
+    (answer,) = [each for each in kit.advance(6.1) if each.message.status == status]
+    assert (answer.message.via.received, answer.message.via.rport) == (b"192.0.2.1", 5060)
+
+
+def test_a_policy_changes_the_lines_of_an_answer(tmp_path):
+    handler = """
+    def on_reply(request, reply):
+        reply.replace_header("Server", f"{reply.method} {reply.remove_header('X-Inner')}")
+    """
+    kit = with_policy(tmp_path, "request.relay()", handler)
+    (sent,) = kit.request("MESSAGE", "sip:bob@192.0.2.2")
+    (answer,) = kit.answer(sent, 200, headers={"Server": "pbx", "X-Inner": "1", "x-inner": "2"})
+    assert (answer.message.named(b"Server"), answer.header("X-Inner")) == ([b"MESSAGE 2"], None)

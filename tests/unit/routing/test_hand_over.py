@@ -63,6 +63,10 @@ async def post_and_answer(request: Any) -> None:
     request.reply(200)
 
 
+async def post_nothing(request: Any) -> None:
+    await request.http_post("http://127.0.0.1/", "")
+
+
 async def count_and_answer(request: Any) -> None:
     request.table("seen").increment("requests")
     request.reply(200)
@@ -76,6 +80,7 @@ async def count_and_answer(request: Any) -> None:
         send_and_answer,
         change_and_answer,
         post_and_answer,
+        post_nothing,
         count_and_answer,
     ],
 )

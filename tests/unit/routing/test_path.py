@@ -36,7 +36,9 @@ def kit(tmp_path: Path) -> PolicyKit:
     return PolicyKit(script, gateways=GATEWAYS)
 
 
-def register(kit: PolicyKit, source: str = "203.0.113.9:40001", **headers: str) -> Sent:
+def register(
+    kit: PolicyKit, source: str = "203.0.113.9:40001", listener: int = 0, **headers: str
+) -> Sent:
     """A phone behind a NAT registers; what the registrar gets."""
     contact = {"Contact": "<sip:alice@10.0.0.7:5060>", "Expires": "600"}
     (sent,) = kit.request(
@@ -45,6 +47,7 @@ def register(kit: PolicyKit, source: str = "203.0.113.9:40001", **headers: str) 
         caller="sip:alice@example.com",
         source=source,
         headers=contact | headers,
+        listener=listener,
     )
     return sent
 
@@ -59,7 +62,7 @@ def call(kit: PolicyKit, route: str, source: str = REGISTRAR) -> list[Sent]:
 
 def test_a_call_comes_back_to_where_the_phone_is_reached(kit: PolicyKit) -> None:
     sent = register(
-        kit, Contact="<sip:alice@10.0.0.7:5060>, <sip:alice@10.0.0.8>, <sip:a@10.0.0.8>"
+        kit, Contact="<sip:alice@10.0.0.7:5060>", m="<sip:alice@10.0.0.8>, <sip:a@10.0.0.8>"
     )
     assert sent.header("Supported") == "path"
     path = sent.header("Path")
@@ -175,19 +178,21 @@ def test_the_next_worker_answers_by_the_same_connection(kit: PolicyKit) -> None:
     assert (answer.message.status, answer.to.flow) == (200, phone.flow)
 
 
-def test_a_phone_is_called_by_the_listener_that_it_knows(tmp_path: Path) -> None:
+@pytest.mark.parametrize("known", [0, 1])
+def test_a_phone_is_called_by_the_listener_that_it_knows(tmp_path: Path, known: int) -> None:
     """Its REGISTER has come in by one, and gone on by another: the Path names both."""
     script = tmp_path / "routing.py"
     script.write_text(POLICY)
-    inside, outside = "192.0.2.100:5070", "192.0.2.100:5060"
+    listeners = ["192.0.2.100:5060", "192.0.2.100:5070"]
+    inside, outside = listeners[1 - known], listeners[known]
     member = {"uri": f"sip:{REGISTRAR}", "listener": inside}
     gateways = {"pbx": {"keep_uri": True, "members": {"pbx": member}}}
-    kit = PolicyKit(script, gateways=gateways, listeners=[outside, inside])
-    path = str(register(kit).header("Path"))
+    kit = PolicyKit(script, gateways=gateways, listeners=listeners)
+    path = str(register(kit, listener=known).header("Path"))
     first, second = path.split(", ")
     assert first.startswith(f"<sip:{inside};lr;")
     assert second == f"<sip:{outside};lr>"
     headers = {"Route": path}
     uri = "sip:alice@10.0.0.7:5060"
-    *_, invite = kit.request("INVITE", uri, source=REGISTRAR, headers=headers, listener=1)
-    assert (str(invite), invite.listener) == (f"203.0.113.9:40001 INVITE {uri}", 0)
+    *_, invite = kit.request("INVITE", uri, source=REGISTRAR, headers=headers, listener=1 - known)
+    assert (str(invite), invite.listener) == (f"203.0.113.9:40001 INVITE {uri}", known)

@@ -243,3 +243,9 @@ def test_a_mistake_is_known_and_explained_by_its_last_lines() -> None:
         (2, 0, "", f"{script}:7"),
         (1, TRACE_CHARACTERS, "line 6, in down\n", f"{script}:6"),
     ]
+
+
+def test_all_that_nobody_has_awaited_is_named(tmp_path):
+    kit = guarded(tmp_path, "request.sleep(1); request.http_get('http://192.0.2.80/')")
+    kit.request("OPTIONS", "sip:example.com")
+    assert "nobody has awaited sleep(), http_get()" in kit.log[-1]

@@ -246,8 +246,9 @@ def test_a_no_to_a_change_within_a_call_is_no_call_that_failed():
 
 def test_history_has_the_calls_and_registrations_that_a_policy_refuses(tmp_path):
     kit = with_policy(tmp_path, 'request.reply(403, "Not you")')
+    kit.advance(0.25)
     for method in ("INVITE", "REGISTER", "MESSAGE"):
-        kit.request(method, BOB)
+        kit.request(method, "sip:desk@example.com", to=BOB)
     alice, bob, place = b"alice@example.com", b"bob@example.com", b"192.0.2.1:5060"
     who = {EventKind.CALL: (alice, bob, place, b"kit-1"), EventKind.REFUSED: (bob, b"", place, b"")}
     said, wall_ms = (b"policy", b"Not you"), kit.world.worker.wall_ms
@@ -351,3 +352,9 @@ def test_no_way_for_a_request_that_withholds_a_name_is_no_fault_of_the_policy(tm
     )
     (answer,) = kit.request("BYE", "sip:bob@192.0.2.2;transport=sctp", headers=headers)
     assert (answer.message.status, kit.count("sipherd:policy_errors")) == (500, 0)
+
+
+def test_who_has_no_hop_left_is_refused_for_his_request(tmp_path):
+    kit = with_policy(tmp_path, "request.relay()")
+    kit.request("INVITE", "sip:bob@192.0.2.2", headers={"Max-Forwards": "0"})
+    assert [(each.refuser, each.code) for each in kit.world.worker.log.kept] == [(b"request", 483)]

@@ -15,6 +15,7 @@ from proxy.routing.signing.flow_token import CALLEE, CALLER, flow_token
 from proxy.sip.address import address_by
 from proxy.sip.header_ids import MAX_BREADTH, RECORD_ROUTE, ROUTE, VIA
 from proxy.sip.message import parse
+from tests.scenarios.world import address
 from tests.unit.routing.bench import registered, relay_of, request, world
 
 TARGET = target_for(b"sip:bob@192.0.2.2:5060")
@@ -261,3 +262,20 @@ def test_whatever_the_route_looks_like_it_goes_on_whole(tmp_path, lines):
         assert sent.request_uri == b"sip:192.0.2.63"
         assert sent.values(ROUTE) == [*values[1:], b"<" + TARGET.uri + b">"]
     assert len(sent.values(VIA)) == 2
+
+
+@pytest.mark.parametrize(("came", "goes"), [("1", 0), ("2", 1), ("", 70)])
+def test_a_request_has_one_hop_less(tmp_path, came, goes):
+    relay = relay_of(world(tmp_path), request(max_forwards=came))
+    assert parse(relay.build(TARGET, b"z9hG4bKx", 0, 0)).max_forwards == goes
+
+
+def test_a_name_is_resolved_with_its_port(tmp_path):
+    """RFC 3263 §4.2: no SRV record counts then."""
+    here, asked = world(tmp_path), []
+    here.worker.resolve = lambda *question: asked.append(question[:2])
+    registered(
+        here, "sip:bob@pc.example.org:5070", "192.0.2.2:5070", "<sip:edge.example.org:5080;lr>"
+    )
+    here.deliver(request(uri="sip:bob@example.com").data, address("192.0.2.1:5060"))
+    assert asked == [(b"edge.example.org", 5080)]

@@ -65,6 +65,7 @@ def relayed(here: World, **options: str) -> tuple[int, list[Sent]]:
         ({"max_forwards": "0"}, 483),
         ({"headers": "Proxy-Require: foo"}, 420),
         ({"headers": "Proxy-Require: Privacy"}, 0),
+        ({"headers": "Proxy-Require: privacy|Proxy-Require: foo"}, 420),
         ({"headers": "|".join(f"X-{n}: 1" for n in range(106))}, 513),
         ({"headers": "|".join(f"X-{n}: 1" for n in range(105))}, 0),
         ({}, 0),

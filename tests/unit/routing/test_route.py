@@ -41,6 +41,7 @@ def cookie_of(here: World, message: Message) -> str:
         (OURS, []),
         (f"{OURS}, {THEIRS}", [THEIRS]),
         (f"{OURS}|Route: {OURS}, {THEIRS}", [THEIRS]),
+        (f"{OURS}, {OURS}, {OURS}, {THEIRS}", [THEIRS]),
         (f"{THEIRS}, {OURS}", [THEIRS, OURS]),
         ("<sip:example.com;lr>", []),
         ("<sip:bob@192.0.2.100;lr>", ["<sip:bob@192.0.2.100;lr>"]),  # with a user it is a person
@@ -57,7 +58,7 @@ def test_the_cookie_is_good_from_either_end_of_the_dialog(tmp_path):
     cookie = cookie_of(here, request())
     ours = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
     assert prepare_routes(relay_of(here, request("BYE", headers=ours, to_tag="b")))
-    further = relay_of(here, request("BYE", headers=f"{ours}|Route: {THEIRS}", to_tag="b"))
+    further = relay_of(here, request("BYE", headers=f"{ours}|Route: {OURS}, {THEIRS}", to_tag="b"))
     assert prepare_routes(further)
     assert further.routes() == [THEIRS.encode()]
     turned = request("BYE", headers=ours, to_tag="b").data.replace(b"tag=a", b"tag=x")
@@ -280,3 +281,12 @@ def test_a_contact_that_leads_to_its_phone():
     for said in (b";ob", b";transport=ws;ob", b";ob;Transport=WS"):  # once: RFC 3261 §19.1.1
         flow = contact_at(b"sip:x@df7jal.invalid" + said, b"[2001:db8::9]:80;transport=wss;flow=1")
         assert flow == b"<sip:x@[2001:db8::9]:80;ob;transport=wss;flow=1>"
+
+
+def test_a_loop_is_found_however_many_have_sent_it_on_since(tmp_path):
+    here = world(tmp_path)
+    first = relay_of(here, request())
+    ours = "192.0.2.100:5060;branch=" + first.branch(target_for(b"sip:a"), 0).decode()
+    since = [f"192.0.2.{host};branch=z9hG4bK{host}" for host in (1, 7, 8)]
+    again = relay_of(here, request(vias=(*since, ours, "192.0.2.1;branch=z9hG4bKa")))
+    assert has_looped(again, again.source)

@@ -297,3 +297,11 @@ def test_a_full_worker_sends_nothing_of_its_own(tmp_path):
     asked.send_to(b"sip:192.0.2.9", b"")
     assert (came, world.collect()) == ([503], [])
     assert world.count("sipherd:transactions_refused") == before + 1
+
+
+def test_two_works_of_one_moment_send_two_requests(tmp_path):
+    work = (
+        "@every(60)\nasync def {}(server):\n    server.send_request('OPTIONS', 'sip:192.0.2.8')\n"
+    )
+    kit = office(tmp_path, f"{work.format('one')}{work.format('two')}async def on_request(r): pass")
+    assert len({each.message.call_id for each in kit.advance(1)}) == 2

@@ -210,3 +210,9 @@ def test_chance_falls_otherwise_with_another_salt(world, alice):
         world.worker.shedder.salt = salt
         told.append([world.deliver(each, ALICE)[0].header("Retry-After") for each in asked])
     assert told[0] != told[1]
+
+
+def test_a_refusal_leaves_by_the_listener_that_was_asked(world, alice):
+    press(world)
+    (answer,) = world.deliver(alice.request("INVITE", "sip:bob@example.com"), ALICE, 1)
+    assert (answer.message.status, answer.listener) == (503, 1)

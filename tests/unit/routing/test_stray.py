@@ -11,8 +11,9 @@ from proxy.sip.address import Address
 from tests.scenarios.flow import Flow
 from tests.scenarios.telephone import Telephone
 from tests.unit.gateways.test_logins import by_callee
-from tests.unit.routing.bench import CALLER, request, with_policy, world
-from workers.testing.fake_worker import address
+from tests.unit.routing.bench import CALLER, registered, request, with_policy, world
+from tests.unit.routing.test_tracked_calls import records
+from workers.testing.fake_worker import WALL_MS, address
 from workers.testing.policy_kit import PolicyKit
 
 OURS = ("192.0.2.100:5060", "198.51.100.1:5060")
@@ -126,18 +127,45 @@ def test_an_ack_to_a_name_says_its_breadth(tmp_path):
     assert [each.header("Max-Breadth") for each in sent] == ["30", "30"]
 
 
+def test_each_phone_knows_a_cancel_after_a_death_while_there_is_breadth_for_it(tmp_path):
+    here = world(tmp_path)
+    for host in (2, 3, 4):
+        registered(here, f"sip:bob@192.0.2.{host}:5060")
+    sent = []
+    for method in ("INVITE", "CANCEL"):
+        came = request(method, "sip:bob@example.com", "Max-Breadth: 3")
+        sent.append({one.to: one.message.branch for one in here.deliver(came.data, CALLER)[-3:]})
+        here.start_worker()
+    assert (len(sent[0]), sent[0]) == (3, sent[1])
+
+
+def test_an_answer_after_a_death_goes_to_the_last_proxy_and_into_the_record(tmp_path):
+    kit = kit_of(tmp_path, [])
+    vias = "192.0.2.1;branch=z9hG4bKa", "192.0.2.9;branch=z9hG4bKb"
+    invite = kit.receive(request("INVITE", BOB, "Contact: <sip:a@192.0.2.9>", vias).data)[-1]
+    kit.world.start_worker()
+    kit.world.wait(0.25)
+    assert [each.to for each in kit.answer(invite, 200)] == [CALLER]
+    (record,) = records(kit.world.dialog_table)
+    assert (record.callees[0].socket, record.answered_ms) == (OURS[1].encode(), WALL_MS + 250)
+
+
 def test_a_cancel_goes_to_no_phone_that_takes_no_calls(tmp_path):
-    here, bob = world(tmp_path), Telephone("bob", address("192.0.2.2:5060"))
+    here, bob = world(tmp_path, *OURS), Telephone("bob", address("192.0.2.2:5060"))
     here.deliver(bob.register(headers="Allow: MESSAGE"), bob.at)
-    (sent,) = here.deliver(request("CANCEL", uri="sip:bob@example.com").data, CALLER)
-    assert sent.message.status == 481
+    cancel = request("CANCEL", uri="sip:bob@example.com").data
+    (sent,) = here.deliver(cancel, address("192.0.2.1:40001"), 1)
+    assert (sent.message.status, sent.to, sent.listener) == (481, CALLER, 1)
 
 
 @pytest.mark.parametrize("host", [b"192.0.2.7", b"192.0.2.8"])
 def test_each_phone_of_a_user_may_hang_up_a_call_to_the_world(tmp_path, host):
     here = world(tmp_path)
     for at in ("192.0.2.7:5060", "192.0.2.8:5060"):
-        here.deliver(Telephone("alice", address(at)).register(call_id=at), address(at))
+        here.deliver(
+            Telephone("alice", address(at)).register(call_id=at, headers="Allow: INVITE"),
+            address(at),
+        )
     cancel = request("CANCEL", uri="sip:eve@198.51.100.9").data
     assert [each.line[:6] for each in here.deliver(cancel, Address.parse(host, 5060))] == ["CANCEL"]
 
@@ -204,3 +232,23 @@ def test_who_refuses_after_he_was_given_up_ends_nothing(tmp_path, first, method,
     assert [each.line for each in kit.answer(second, 200)] == ["200 Answer"]
     assert kit.answer(slow, status) == []
     assert (kit.count("core:drop_replies"), kit.world.dialog_table.gauges()[1]) == (2, seconds > 5)
+
+
+def test_a_hidden_call_stays_with_the_listeners_of_its_sides(tmp_path):
+    kit = with_policy(tmp_path, HIDING, listeners=OURS)
+    invite = kit.request("INVITE", "sip:bob@192.0.2.2", source="198.51.100.2:5060", listener=1)[-1]
+    (answer,) = kit.answer(invite, 200)
+    (info,) = kit.follow_up(answer, "UPDATE", listener=1)
+    shown = info.header("Contact"), info.listener, kit.answer(info, 200)[0].listener
+    assert shown == (None, 0, 1)
+
+
+def test_a_name_in_the_route_of_a_call_is_resolved_once(tmp_path):
+    """Nobody asks first whether it is one of ours."""
+    here, asked = world(tmp_path), []
+    here.worker.resolve = lambda *question: asked.append(question[0])
+    cookie = here.worker.signer.route_cookie(b"c1", b"a").decode()
+    route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>, <sip:edge.example.org;lr>"
+    here.deliver(request("BYE", headers=route, to_tag="b").data, CALLER)
+    here.wait(10)
+    assert asked == [b"edge.example.org"]

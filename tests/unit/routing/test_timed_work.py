@@ -63,6 +63,22 @@ def test_only_the_node_that_has_the_tag_runs_it(kit, tmp_path):
     assert (begun.get("runs"), begun.get("slow")) == (1, 1)
 
 
+def test_what_a_dead_worker_has_begun_runs_again_until_the_policy_has_none(kit, tmp_path):
+    worker, words, there = kit.world.worker, NamedWords.create(None, 4), {1, 2}
+    both = [TimedWork(worker, TimedRuns(words, row), there.__contains__, bool) for row in (1, 2)]
+    for works in both:
+        works.use(load_policy(tmp_path / "policy.py").works)
+    both[0].look()
+    there.remove(1)
+    worker.set_time(worker.now + 10, worker.wall_ms)
+    both[1].look()
+    assert kit.count("sipherd:timed_runs") == 3, "both, and the slow one again"
+    both[1].use(())
+    worker.set_time(worker.now + 300, worker.wall_ms)
+    both[1].look()
+    assert kit.count("sipherd:timed_runs") == 3
+
+
 def test_it_never_runs_twice_at_a_time(kit):
     kit.advance(80)
     assert kit.world.worker.toolbox.tables["begun"].get("slow") == 4  # at 1, 26, 51 and 76
@@ -74,7 +90,7 @@ def test_it_never_runs_twice_at_a_time(kit):
 @pytest.mark.parametrize(
     ("text", "told"),
     [
-        ("@every(0.9)\nasync def x(server): pass", "takes 1 to"),
+        ("@every(0.9)\nasync def x(server): pass", "takes 1 to 2592000 seconds, not 0.9"),
         ("@every(2592001)\nasync def x(server): pass", "takes 1 to"),
         ("@every(5)\ndef x(server): pass", "stands before an `async def`"),
         ("\n".join(f"@every(5)\nasync def x{n}(s): pass" for n in range(33)), "more than 32"),

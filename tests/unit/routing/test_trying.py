@@ -69,3 +69,13 @@ def test_who_hears_it_ring_needs_no_100(tmp_path):
     bob.received.append(invite.message)
     assert [one.line for one in world.deliver(bob.reply(180, "INVITE"), bob.at)] == ["180 Answer"]
     assert world.wait(1) == []
+
+
+def test_it_has_gone_on_when_any_of_its_branches_has(tmp_path):
+    async def on_request(request: Request) -> None:
+        request.relay([target_for(b"sip:bob@slow.example"), target_for(b"sip:bob@192.0.2.2:5060")])
+
+    world = World(tmp_path, on_request)
+    world.worker.trying_after, world.dns_waits = 0.2, True
+    sent = world.deliver(Telephone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE)
+    assert [one.line for one in sent + world.wait(0.25)] == [LINE, "100 Trying"]

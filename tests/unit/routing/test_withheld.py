@@ -163,3 +163,10 @@ def test_the_realm_of_who_is_nobody_is_that_of_the_first_credentials_we_can_read
     digest = 'Digest username="a", realm="r", nonce="n", uri="sip:x", response="' + "0" * 32 + '"'
     lines = "|".join(f"Proxy-Authorization: {each}" for each in ("Bearer x", digest))
     assert realm_shown(request(headers=lines)) == b"r"
+
+
+def test_a_policy_may_say_within_a_call_that_nothing_is_withheld(tmp_path: Path) -> None:
+    kit = with_policy(tmp_path, "request.remove_header('Privacy'); request.relay()")
+    lines = "Privacy: id|P-Asserted-Identity: <tel:+4930>"
+    (sent,) = kit.receive(request("INFO", headers=lines, to_tag="b").data)
+    assert sent.header("P-Asserted-Identity") == "<tel:+4930>"

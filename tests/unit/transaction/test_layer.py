@@ -278,6 +278,24 @@ def test_an_invite_is_answered_again_with_the_last_response():
         assert bench.sent[-2:] == [answer(status).data] * 2
 
 
+@pytest.mark.parametrize(
+    ("status", "state"),
+    [(199, State.PROCEEDING), (200, State.ACCEPTED), (299, State.ACCEPTED), (300, State.COMPLETED)],
+)
+def test_both_sides_know_a_response_by_its_class(status, state):
+    bench = Bench()
+    client, server = bench.call(), bench.serve()
+    bench.hear(answer(status)), bench.respond(status)
+    assert (client.state, server.state) == (state, state)
+
+
+def test_a_request_that_has_been_answered_is_still_known_by_its_call():
+    bench, data = Bench(), request("BYE").data
+    bench.layer.send_request(b"z9hG4bKa", "BYE", data, CALLEE, 0, bench.user, 0, 4711)
+    bench.hear(answer(200, "BYE"))
+    assert bench.layer.calls() == {4711}
+
+
 def test_timer_l_absorbs_the_invite_and_passes_2xx_and_ack():
     bench = Bench()
     server = bench.serve()

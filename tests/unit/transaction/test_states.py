@@ -120,11 +120,11 @@ def test_branches_of_ours_are_found_and_spread():
 
 
 def test_who_leaves_the_middle_of_a_chain_takes_nobody_along():
-    known, ones = Matching(16), [Matched() for _ in range(3)]
+    known, ones = Matching(16), [Matched() for _ in range(5)]
     for one in ones:
         known.enter("BYE", b"a", one)
     known.leave(ones[1])
-    assert known.everything() == [ones[2], ones[0]]
+    assert known.everything() == [ones[4], ones[3], ones[2], ones[0]]
 
 
 def test_keys_of_others_are_placed_by_all_of_their_bytes():
@@ -254,3 +254,11 @@ def test_nobody_is_held_on_to_after_the_last_timer():
         timers.start(0.0, 0.5, bell, 1)
     assert timers.fire_due(1.0) == 3
     assert sys.getrefcount(bell) == holders
+
+
+def test_all_timers_of_a_busy_moment_fire():
+    timers, bell = Timers(), Bell()
+    for number in range(1_000):
+        timers.start(0.0, 1.0, bell, number)
+    assert timers.fire_due(1.0) == 1_000
+    assert bell.rings == [(number, 1.0) for number in range(1_000)]

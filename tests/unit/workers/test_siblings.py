@@ -335,7 +335,7 @@ def test_a_phone_that_another_node_hears_stops_ringing(tmp_path, ending):
     one.world.worker.tell_nodes = told.append
     one.run([ending])
     ended = told.pop()
-    there = siblings_at(two.world, Mailbox.open(1 << 16))
+    there = siblings_at(two.world, mailbox := Mailbox.open(1 << 16))
     there.hear(b"\1\0" + ended), there.hear(b"\1\0" + ended)
     (cancel,) = two.world.collect()
     assert two.describe([cancel]) == ["bob <- CANCEL sip:bob@192.0.2.2:5060 [vias 1, mf 70]"]
@@ -343,7 +343,7 @@ def test_a_phone_that_another_node_hears_stops_ringing(tmp_path, ending):
     assert len(two.run(["reply bob 200 CANCEL", "reply bob 487", "wait 40"])) == 1, "an ACK"
     there.hear(b"\1\0" + ended)
     assert (told, two.world.collect()) == ([], []), "it is long over"
-    assert there.elsewhere == {}, "nobody has it any more"
+    assert (there.elsewhere, mailbox.take(9)) == ({}, []), "nobody has it, or is told again"
 
 
 @pytest.mark.parametrize(
