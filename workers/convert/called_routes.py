@@ -144,6 +144,7 @@ def call_route(scope: Scope, call: Call, asked: str = "") -> Code:
     calls, asks = scope.function.calls, scope.function.asks
     calls[key] = calls[key].joined(scope.path) if key in calls else scope.path.copy()
     if asked:
+        scope.rc = None  # no longer that of the call before
         asks[key] = INT if INT in (asked, asks.get(key)) else asked
         return _ask(scope, key, kind, name, asked)
     if not _write_out(scope, key, kind, name):
