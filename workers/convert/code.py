@@ -28,6 +28,7 @@ TRUE: Final = Code("True", BOOL)
 FALSE: Final = Code("False", BOOL)
 NOTHING: Final = Code("None", NONE)
 UNFOUND: Final = Code("(-2 if request.is_unsupported else -1)", INT)  # what lookup() returns then
+BY_ROWS: Final = "(1 if answer.rows else "  # how that begins which a query of SQL returns
 RETURNED: Final = re.compile(r"\((-?\d+) if ([\w.]+) else (-?\d+|\(.+\))\)")
 _OPPOSITES: Final = {
     "==": "!=",

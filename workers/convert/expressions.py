@@ -13,6 +13,7 @@ from workers.convert.code import (
     ANY,
     ATOM,
     BOOL,
+    BY_ROWS,
     BYTES,
     COMPARED,
     FALSE,
@@ -360,7 +361,8 @@ def value_of(scope: Scope, value: Expression) -> Code:
     if isinstance(value, Literal):
         return _literal(scope, value)
     if isinstance(value, Call):
-        return call_route(scope, value, INT) if value.name == "route" else called(scope, value)
+        code = call_route(scope, value, INT) if value.name == "route" else called(scope, value)
+        return scope.rc if scope.rc and scope.rc.text.startswith(BY_ROWS) else code
     if isinstance(value, Unary):
         if value.sign in ("!", "defined"):
             return as_bool(condition(scope, value))

@@ -8,7 +8,17 @@ from typing import Final
 
 from workers.convert.arguments import argument, first, plain
 from workers.convert.assignments import give, give_if
-from workers.convert.code import ANY, BOOL, BYTES, INT, Code, as_bytes, as_text_argument, quoted
+from workers.convert.code import (
+    ANY,
+    BOOL,
+    BY_ROWS,
+    BYTES,
+    INT,
+    Code,
+    as_bytes,
+    as_text_argument,
+    quoted,
+)
 from workers.convert.grammar import Call, text_of
 from workers.convert.scope import Scope
 from workers.convert.variables import (
@@ -45,6 +55,8 @@ def query(scope: Scope, call: Call) -> Code:
     results, columns = first(scope, call, at + 1), _columns(made) or []
     if len(set(columns)) < len(columns):  # a row has its values by these names
         return scope.missing(text_of(call), "two columns have one name: say another with AS", CALLS)
+    if reads and (results or not at):  # without a row Kamailio's sqlops succeeds, the others fail
+        scope.rc = Code(f"{BY_ROWS}({2 if at else -2} if answer.ok else -1))", INT)
     if results and not results.startswith(("$", "(")):  # a result by name, as in Kamailio
         scope.line(f"answer = {asked}")
         scope.write(answer_name(results), Code("answer", ANY))
