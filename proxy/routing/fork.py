@@ -376,6 +376,7 @@ class Fork(BranchUser):
         if branch.attempt + 1 >= len(branch.addresses) or branch.given_up or self.final_status:
             return False
         branch.attempt += 1
+        branch.silent_at = float("inf")  # the time of the address before is not that of this one
         self.call(branch, now)
         return True
 

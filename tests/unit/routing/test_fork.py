@@ -732,7 +732,16 @@ def test_no_failure_but_503_is_one_for_the_next_address(tmp_path, status):
     assert [each.line for each in kit.answer(first, status)] == [f"{status} Answer"]
 
 
-def test_nor_is_one_that_comes_when_its_relay_is_over(tmp_path):
+def test_the_last_address_has_its_full_time_whenever_the_one_before_has_refused(tmp_path):
+    kit = with_policy(tmp_path, "request.relay()", names=TWO_ADDRESSES)
+    first = kit.request("INVITE", "sip:1@gw.example.net")[-1]
+    kit.advance(3.9)
+    last = kit.answer(first, 503)[-1]
+    assert {each.to for each in kit.advance(31)} == {last.to}
+    assert [each.line for each in kit.answer(last, 180)] == ["180 Answer"]
+
+
+def test_no_next_address_is_tried_when_its_relay_is_over(tmp_path):
     policy = "await request.relay(timeout=1); await request.sleep(9)"
     kit = with_policy(tmp_path, policy, names=TWO_ADDRESSES)
     (first,) = kit.request("MESSAGE", "sip:1@gw.example.net")
