@@ -119,7 +119,8 @@ def fault_of(error: SQLAlchemyError) -> Fault:
 def _postgresql_fault(error: Any) -> Fault:
     state = error.sqlstate
     if state is None:  # of the driver itself: it was not connected, or the values are wrong
-        return Fault.AWAY if type(error).__name__ == "OperationalError" else Fault.STATEMENT
+        kinds = {kind.__name__ for kind in type(error).__mro__}
+        return Fault.AWAY if "OperationalError" in kinds else Fault.STATEMENT
     found = (fault for begin, fault in _POSTGRESQL.items() if state.startswith(begin))
     return next(found, Fault.UNCLEAR)
 

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import psycopg
 from psycopg.abc import RV, PQGen
+from psycopg.pq import TransactionStatus
 from sqlalchemy import Connection, Engine, create_engine, event
 from sqlalchemy.engine import URL
 from sqlalchemy.pool import NullPool
@@ -29,7 +30,9 @@ class MortalConnection(psycopg.Connection[Any]):
         """Wait for the server, but not for ever."""
         try:
             return super().wait(gen, interval, timeout or self.longest_s)
-        except TimeoutError:
+        except psycopg.OperationalError:  # the driver's name for a timeout is not public
+            if self.pgconn.transaction_status != TransactionStatus.ACTIVE:
+                raise  # the server has answered, or the connection has ended
             self.pgconn.finish()
             raise psycopg.OperationalError(f"no answer within {self.longest_s} s") from None
 

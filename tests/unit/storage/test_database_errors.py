@@ -103,8 +103,9 @@ def test_what_postgresql_says(fault, states):
 
 
 def test_what_the_driver_of_postgresql_says_itself():
-    errors = (psycopg.OperationalError("closed"), psycopg.DataError("NUL"))
-    assert [fault_of(DBAPIError("", {}, each)) for each in errors] == [Fault.AWAY, Fault.STATEMENT]
+    away = (psycopg.OperationalError("closed"), psycopg.errors.ConnectionTimeout("expired"))
+    assert {fault_of(DBAPIError("", {}, each)) for each in away} == {Fault.AWAY}
+    assert fault_of(DBAPIError("", {}, psycopg.DataError("NUL"))) is Fault.STATEMENT
 
 
 def test_what_sqlalchemy_says_itself():

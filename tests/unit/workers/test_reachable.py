@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import socket
 import sqlite3
 import threading
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from math import inf
 from queue import SimpleQueue
 from types import SimpleNamespace
 from typing import Any
 
+import psycopg
 import pytest
 from sqlalchemy import event, text
 from sqlalchemy.engine import make_url
@@ -364,6 +367,68 @@ def test_a_url_may_say_how_long_its_server_takes(monkeypatch, kind, more, given)
         assert f"SET LOCAL statement_timeout = {given['longest_s']:.0f}000;" in begun[0]
     else:
         assert found["write_timeout"] == longer.get("longest_s", 4)
+
+
+def test_postgresql_is_told_its_limits_in_each_transaction():
+    engine, told = make_engine(make_url("postgresql+psycopg://h/x"), reading=True), []
+    engine.dispatch.begin(SimpleNamespace(exec_driver_sql=told.append))
+    assert told[0].split("; SET LOCAL ") == [
+        "SET TRANSACTION READ ONLY",
+        "statement_timeout = 4000",
+        "lock_timeout = 1000",
+        "idle_in_transaction_session_timeout = 5000",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("url", "seconds", "limit"),
+    [
+        ("postgresql+psycopg://h/x", 0.0001, "LOCAL statement_timeout = 1"),  # 0 is no limit
+        ("mysql://h/x", 2.5, "SESSION sql_select_limit = 7, SESSION max_execution_time = 2500"),
+        ("mariadb://h/x", 2.5, "SESSION sql_select_limit = 7, SESSION max_statement_time = 2.5"),
+    ],
+)
+def test_each_kind_of_server_is_told_in_its_words_how_long_a_query_may_take(url, seconds, limit):
+    database, told = Database(url, Told()), []  # type: ignore[arg-type]
+    connection: Any = SimpleNamespace(dialect=database.engine.dialect, exec_driver_sql=told.append)
+    connection.connection = SimpleNamespace(driver_connection=None)
+    database.bound(connection, seconds, 7)
+    assert told == [f"SET {limit}"]
+
+
+@pytest.mark.parametrize(
+    ("server", "reading", "setting"),
+    [
+        ("8.4.2", False, "wait_timeout = 30, innodb_lock_wait_timeout = 1"),
+        ("11.4.2-MariaDB", False, "idle_transaction_timeout = 5, innodb_lock_wait_timeout = 1"),
+        ("8.4.2", True, "TRANSACTION READ ONLY"),
+    ],
+)
+def test_mysql_is_told_to_keep_no_rows_locked_or_to_change_none(server, reading, setting):
+    engine, told = make_engine(make_url("mysql://h/x"), reading), []
+    cursor = nullcontext(SimpleNamespace(execute=told.append))
+    *_, ours = engine.pool.dispatch.connect
+    ours(SimpleNamespace(get_server_info=lambda: server, cursor=lambda: cursor), None)
+    assert told == [f"SET SESSION {setting}"]
+
+
+@pytest.mark.parametrize(("ends", "words"), [(False, "no answer within 0.01 s"), (True, "closed")])
+def test_a_postgresql_that_falls_silent_is_given_up(ends, words):
+    def let_in() -> None:
+        peers.append(listener.accept()[0])
+        peers[0].sendall(b"R\0\0\0\x08\0\0\0\0" + b"Z\0\0\0\x05I")  # logged in, ready
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        peers: list[socket.socket] = []
+        threading.Thread(target=let_in, daemon=True).start()
+        port, plain = listener.getsockname()[1], "sslmode=disable gssencmode=disable"
+        connection = MortalConnection.connect(f"host=127.0.0.1 port={port} {plain}")
+    connection.longest_s = 60.0 if ends else 0.01
+    if ends:
+        peers[0].shutdown(socket.SHUT_WR)
+    with peers[0], pytest.raises(psycopg.OperationalError, match=words):
+        connection.execute("SELECT 1")
+    assert connection.closed, "its answer would be taken for that to the next question"
 
 
 def test_a_value_that_the_driver_cannot_send_is_refused_as_by_the_database():
