@@ -296,7 +296,7 @@ class Fork(BranchUser):
         status = message.status
         if message.via_count == 1:
             message = revealed(self.worker, message)
-            self.hides = message.via_count > 1
+            self.hides = self.hides or message.via_count > 1
         if self.number:
             message = answered_as(message, self.number)
         if status > 100:

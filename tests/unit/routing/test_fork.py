@@ -785,3 +785,12 @@ def test_a_policy_changes_the_lines_of_an_answer(tmp_path):
     (sent,) = kit.request("MESSAGE", "sip:bob@192.0.2.2")
     (answer,) = kit.answer(sent, 200, headers={"Server": "pbx", "X-Inner": "1", "x-inner": "2"})
     assert (answer.message.named(b"Server"), answer.header("X-Inner")) == ([b"MESSAGE 2"], None)
+
+
+def test_a_refusal_stays_hidden_though_another_phone_has_spoilt_our_via(tmp_path):
+    kit = kit_of(tmp_path, "request.hide(); request.relay(request.lookup())")
+    _, busy, odd = kit.request("INVITE", "sip:bob@example.com")
+    kit.answer(busy, 486, headers={"Record-Route": "<sip:inner;lr>"})
+    odd.data = odd.data.replace(b";th=", b";lost=", 1)
+    answer = kit.answer(odd, 486)[-1]
+    assert (answer.line, b"sip:inner" in answer.data) == ("486 Answer", False)
