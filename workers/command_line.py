@@ -429,7 +429,7 @@ def db_diff(file: Path | None, config: Path) -> None:
 
     if file is None and sys.stdin.isatty():
         raise SipherdError(setup.HOW_TO_COMPARE)
-    there = setup.read_listing((read_text(file) if file else sys.stdin.read()).splitlines())
+    there = setup.read_listing((read_text(file) if file else sys.stdin.read()).split("\n"))
     found = setup.differences(setup.read_listing(_provisioned(_load(config))), there)
     for sentence in found or ["no differences"]:
         print(f"{sentence}.")
