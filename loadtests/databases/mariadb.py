@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import subprocess
 from contextlib import ExitStack
 from pathlib import Path
@@ -77,6 +78,10 @@ class MariaDb(SqlServer):
             stdout=subprocess.DEVNULL,
             stderr=log,
         )
+
+    def _seems_ready(self) -> bool:
+        with socket.socket(socket.AF_UNIX) as probe:
+            return probe.connect_ex(str(self.socket)) == 0
 
     def sql(self, statements: str, database: str = "") -> str:
         """What the server's own client prints for statements of the administrator."""

@@ -66,6 +66,14 @@ class PostgreSql(SqlServer):
             **self.account,
         )
 
+    def _seems_ready(self) -> bool:
+        """As `pg_ctl` finds it out; one that was killed has left its file."""
+        assert self.process is not None
+        with suppress(FileNotFoundError):
+            said = (self.data / "postmaster.pid").read_text().split()
+            return said[:1] == [str(self.process.pid)] and said[-1] in {"ready", "standby"}
+        return False
+
     def start_users(self) -> None:
         """Give sipherd its user, with the password that the URL has."""
         if not self.sql(f"SELECT 1 FROM pg_roles WHERE rolname = '{USER}'"):
@@ -112,8 +120,10 @@ class PostgreSql(SqlServer):
 
     def make(self, database: str) -> None:
         """Make a database, if it is not there."""
-        if not self.sql(f"SELECT 1 FROM pg_database WHERE datname = '{database}'"):
-            self.sql(f"CREATE DATABASE {database} OWNER {USER}")
+        self.sql(
+            f"SELECT 'CREATE DATABASE {database} OWNER {USER}'"
+            f" WHERE NOT EXISTS (SELECT FROM pg_database WHERE datname = '{database}') \\gexec"
+        )
 
     def cable(self) -> Cable:
         """A way to it that can be cut."""

@@ -35,7 +35,7 @@ class SqlServer(ServerProcess):
         with (self.folder / "log").open("ab") as log:
             self.process = self._launch(log)
         deadline = time.monotonic() + self.start_s
-        while not self._answers():
+        while not (self._seems_ready() and self._answers()):
             if self.process.poll() is not None or time.monotonic() > deadline:
                 raise RuntimeError((self.folder / "log").read_text()[-2_000:])
             time.sleep(0.05)
@@ -43,6 +43,10 @@ class SqlServer(ServerProcess):
 
     def _launch(self, log: IO[bytes]) -> subprocess.Popen[bytes]:
         raise NotImplementedError
+
+    def _seems_ready(self) -> bool:
+        """Whether it is worth starting a client to find out."""
+        return True
 
     def _answers(self) -> bool:
         try:
