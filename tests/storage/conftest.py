@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from sqlalchemy import Engine, text
+from sqlalchemy.engine import make_url
 
 from loadtests.databases.mariadb import MariaDb
 from loadtests.databases.postgresql import PostgreSql
@@ -18,12 +19,13 @@ from loadtests.databases.redis_server import RedisServer
 from loadtests.databases.sql_server import SqlServer
 from loadtests.nodes.stored_node import Node
 from loadtests.phones.phone import Phone
+from tests.storage.templates import Templates
 from workers.storage.database import make_engine
-from workers.storage.setup import create
 
 NUMBERS = itertools.count()
 MakeNode = Callable[..., Node]
 MakePhone = Callable[..., Phone]
+MakeUrl = Callable[[bool], str]
 Sides = Callable[[Node], tuple[Phone, Phone]]
 Rows = Callable[[str], list[dict[str, object]]]
 
@@ -93,39 +95,71 @@ def shared_store(request: pytest.FixtureRequest) -> MariaDb | RedisServer:
 
 
 @pytest.fixture(params=["sqlite", "mariadb", "postgresql"])
-def empty_url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
-    """The URL of a database without tables."""
-    if request.param == "sqlite":
-        return f"sqlite:///{tmp_path}/test.db"
-    server: SqlServer = request.getfixturevalue(request.param)
-    return server.url(f"test{next(NUMBERS)}")
+def kind(request: pytest.FixtureRequest) -> str:
+    """Each kind of database, unless a test is marked by `only_on`."""
+    return str(request.param)
+
+
+def only_on(*kinds: str) -> pytest.MarkDecorator:
+    """For a test of what no database decides. Spread such tests over the kinds."""
+    return pytest.mark.parametrize("kind", kinds)
+
+
+@pytest.fixture(scope="session")
+def templates(tmp_path_factory: pytest.TempPathFactory) -> Templates:
+    return Templates(tmp_path_factory.mktemp("templates"))
 
 
 @pytest.fixture
-def url(empty_url: str) -> str:
+def new_url(
+    kind: str, templates: Templates, request: pytest.FixtureRequest, tmp_path: Path
+) -> Iterator[MakeUrl]:
+    """Makes databases for this test alone."""
+    server: SqlServer | None = None if kind == "sqlite" else request.getfixturevalue(kind)
+    names: list[str] = []
+
+    def make(has_tables: bool) -> str:
+        names.append(name := f"test{next(NUMBERS)}")
+        if server is None:
+            file = tmp_path / f"{name}.db"
+            return templates.in_file(file) if has_tables else f"sqlite:///{file}"
+        return templates.on_server(server, name) if has_tables else server.url(name)
+
+    yield make
+    if isinstance(server, PostgreSql):  # it vacuums each every minute, and syncs all after a kill
+        server.revive()
+        server.sql("".join(f"DROP DATABASE IF EXISTS {name} WITH (FORCE);" for name in names))
+
+
+@pytest.fixture
+def empty_url(new_url: MakeUrl) -> str:
+    """The URL of a database without tables."""
+    return new_url(False)
+
+
+@pytest.fixture
+def url(new_url: MakeUrl) -> str:
     """The URL of a database with empty tables."""
-    create(empty_url)
-    return empty_url
+    return new_url(True)
 
 
 @pytest.fixture
 def engine(url: str) -> Iterator[Engine]:
-    from sqlalchemy.engine import make_url
-
     engine = make_engine(make_url(url))
     yield engine
     engine.dispose()
 
 
 @pytest.fixture
-def rows(engine: Engine) -> Callable[[str], list[dict[str, object]]]:
-    """What a query finds in the database."""
+def rows(engine: Engine) -> Iterator[Rows]:
+    """What a query finds in the database; by one connection, for tests ask until they like it."""
+    with engine.connect() as connection:
 
-    def query(sql: str) -> list[dict[str, object]]:
-        with engine.connect() as connection:
-            return [dict(row._mapping) for row in connection.execute(text(sql))]
+        def query(sql: str) -> list[dict[str, object]]:
+            with connection.begin():
+                return [dict(row._mapping) for row in connection.execute(text(sql))]
 
-    return query
+        yield query
 
 
 @pytest.fixture

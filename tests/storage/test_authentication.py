@@ -19,6 +19,7 @@ from loadtests.nodes.stored_node import Node
 from loadtests.phones.phone import Phone
 from loadtests.reliability.guessing import Guesser
 from proxy.sip.digest import ha1s_of
+from tests.storage.conftest import only_on
 from workers.control.client import ask
 from workers.storage.setup import create
 from workers.storage.subscribers import add_user
@@ -181,6 +182,7 @@ def test_mariadb_hangs_and_dies_and_comes_back(
     assert node.count("sipherd:internal_errors") == 0
 
 
+@only_on("mariadb")
 def test_a_replay_after_a_restart_and_after_a_death_is_still_one(
     url: str, make_node: MakeNode, line: Line
 ) -> None:
@@ -201,6 +203,7 @@ def test_a_replay_after_a_restart_and_after_a_death_is_still_one(
     assert line(node, "alice").present(captured) == 401
 
 
+@only_on("sqlite")
 def test_a_nonce_of_one_server_is_good_for_the_other_of_its_secret(
     url: str, make_node: MakeNode, line: Line
 ) -> None:
@@ -287,6 +290,7 @@ def test_a_reload_that_cannot_be_says_so_and_changes_nothing(
     assert [each["name"] for each in node.ctl("domain_dump")["Domains"]] == ["example.net"]
 
 
+@only_on("postgresql")
 def test_who_guesses_is_banned(url: str, make_node: MakeNode, line: Line) -> None:
     add_user(url, "alice", DOMAIN, DOMAIN, PASSWORD)
     storage, auth = authenticating(url)
@@ -317,6 +321,7 @@ async def on_request(request):
 """
 
 
+@only_on("sqlite")
 def test_the_policy_finds_passwords(
     url: str, engine: Engine, make_node: MakeNode, line: Line
 ) -> None:

@@ -13,7 +13,7 @@ from loadtests.databases.mariadb import MariaDb
 from loadtests.nodes.servers import wait_for
 from loadtests.phones.phone import Phone
 from tests.storage.calling import POLICY, SETTINGS, Call
-from tests.storage.conftest import MakeNode, Rows, Sides
+from tests.storage.conftest import MakeNode, Rows, Sides, only_on
 from tests.unit.workers.conftest import without_rights
 from workers.storage.call_records import Place, unread
 from workers.storage.setup import create
@@ -86,6 +86,7 @@ def test_a_database_that_was_away_gets_each_call_once(
     wait_for(lambda: mariadb.sql(ids) == "c1,c2,c3\n")
 
 
+@only_on("mariadb")
 def test_a_long_run_of_other_lines_holds_up_no_call(url, engine, rows, make_node, tmp_path):
     detail = {"did": "1", "call_id": "later", "caller_tag": "c", "callee_tag": "", "code": 486}
     detail |= {"start": 1, "answer": None, "end": 2, "duration": 0.0, "variables": {}}

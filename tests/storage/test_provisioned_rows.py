@@ -10,14 +10,16 @@ from sqlalchemy import text
 
 from proxy.storage.provisioned import USUAL
 from proxy.storage.row_messages import decode, encode_answer
+from tests.storage.conftest import only_on
+from tests.storage.templates import Templates
 from tests.unit.storage.sharing import LOG
 from workers.storage.provisioned_table import PAGE
 from workers.storage.provisioning import ProvisionedRows
-from workers.storage.setup import create, with_database
+from workers.storage.setup import with_database
 from workers.storage.subscribers import add_user
 
 # The statements are the same for both kinds of databases; tables take a second on the other.
-on_sqlite = pytest.mark.parametrize("empty_url", ["sqlite"], indirect=True)
+on_sqlite = only_on("sqlite")
 USERS = "SELECT username, ha1 FROM subscriber ORDER BY username"
 
 
@@ -75,14 +77,14 @@ def meet(*nodes: Node) -> None:
 
 
 @pytest.fixture
-def urls(request: pytest.FixtureRequest, url: str, tmp_path: Any) -> tuple[str, str]:
-    """Two databases of a kind."""
+def urls(
+    request: pytest.FixtureRequest, url: str, templates: Templates, tmp_path: Any
+) -> tuple[str, str]:
+    """Two databases: files, or one on each kind of server and one on MariaDB."""
     if url.startswith("sqlite"):
-        second = f"sqlite:///{tmp_path}/second.db"
-    else:
-        second = request.getfixturevalue("mariadb").url(f"{url.rpartition('/')[2]}b")
-    create(second)
-    return url, second
+        return url, templates.in_file(tmp_path / "second.db")
+    name = f"{url.rpartition('/')[2]}b"
+    return url, templates.on_server(request.getfixturevalue("mariadb"), name)
 
 
 @pytest.fixture
@@ -224,9 +226,9 @@ def test_a_table_of_ones_own_whose_key_is_a_text(urls):
         node.rows.close()
 
 
-@pytest.mark.parametrize("empty_url", ["sqlite", "postgresql"], indirect=True)
-def test_a_table_that_is_gone_holds_up_no_other(url, tmp_path):
-    create(second := f"sqlite:///{tmp_path}/second.db")
+@only_on("sqlite", "postgresql")
+def test_a_table_that_is_gone_holds_up_no_other(url, templates, tmp_path):
+    second = templates.in_file(tmp_path / "second.db")
     one, two = (Node(at, each, ("domain", "address")) for at, each in enumerate((url, second), 1))
     one.sql("INSERT INTO address (ip) VALUES ('192.0.2.7')"), one.look()
     one.sql("DROP TABLE address")

@@ -11,7 +11,7 @@ from loadtests.nodes.servers import wait_for
 from loadtests.nodes.stored_node import Node
 from proxy.dialog.rows import ENGAGED, MARK
 from tests.storage.calling import POLICY, SETTINGS, Call
-from tests.storage.conftest import MakeNode
+from tests.storage.conftest import MakeNode, only_on
 
 
 def node_with(make_node: MakeNode, url: str, mode: str, more: str = "") -> Node:
@@ -85,9 +85,15 @@ def test_what_has_ended_does_not_come_back(url, rows, make_node, sides):
     node.kill()
     node.start()
     wait_for(lambda: node.ctl("db_status")["loaded"])
-    wait_for(lambda: node.ctl("db_status")["databases"][0]["current"])
-    found = {row["callid"] for row in rows("SELECT * FROM dialog")}
-    assert found == {calls[1].call_id, calls[2].call_id, later.call_id}
+    up = {calls[1].call_id, calls[2].call_id, later.call_id}
+
+    def found() -> set[object]:
+        return {row["callid"] for row in rows("SELECT * FROM dialog")}
+
+    wait_for(lambda: found() == up)  # unasked
+    # Whatever is noted after the start is pending for the rest of the period.
+    wait_for(lambda: node.ctl("ul_flush") and node.ctl("db_status")["databases"][0]["current"])
+    assert found() == up
     assert sizes(node) == [3, 3]
     assert node.stop() == 0
 
@@ -158,6 +164,7 @@ def ends_with(row: dict[str, object]) -> int:
     return int(str(row["from_tag"])[1:])
 
 
+@only_on("mariadb")
 def test_nodes_that_know_the_same_calls_load_each_others(url, rows, make_node, sides):
     cluster = '[cluster]\nbind = "tcp://127.0.0.1:{}"\npeers = {{ {} = "tcp://127.0.0.1:9" }}\n'
     cluster += "insecure = true\n"

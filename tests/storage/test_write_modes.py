@@ -13,7 +13,7 @@ from loadtests.nodes.servers import wait_for
 from loadtests.nodes.stored_node import Node
 from loadtests.phones.phone import PATIENCE_S, Phone
 from loadtests.phones.wire import Packet, register
-from tests.storage.conftest import Rows
+from tests.storage.conftest import Rows, only_on
 from workers.storage.row_writer import REFRESH, Refresher
 
 THROUGH = "single-instance-sql-write-through"
@@ -39,7 +39,10 @@ def test_a_200_is_in_the_table(url, rows, make_node, make_phone):
     assert rows("SELECT * FROM location") == []
 
 
-@pytest.mark.parametrize("end", ["stop", "kill"])
+@pytest.mark.parametrize(  # who is killed tells no database anything
+    ("kind", "end"),
+    [("sqlite", "stop"), ("mariadb", "stop"), ("postgresql", "stop"), ("mariadb", "kill")],
+)
 def test_rows_are_loaded_into_an_empty_table(url, end, make_node, make_phone):
     node = make_node(settings(url, THROUGH)).start()
     phone = make_phone(node)
@@ -79,6 +82,7 @@ def test_what_the_table_knows_better_is_not_loaded(url, rows, make_node, make_ph
     assert found == {"stays": 2, "new": 1}
 
 
+@only_on("postgresql")  # test_hostility.py kills it in the midst of work on each kind
 def test_a_killed_storage_process_is_replaced_and_nothing_is_lost(url, rows, make_node, make_phone):
     node = make_node(settings(url, THROUGH)).start()
     phone = make_phone(node)
@@ -91,6 +95,7 @@ def test_a_killed_storage_process_is_replaced_and_nothing_is_lost(url, rows, mak
     assert len(rows("SELECT * FROM location")) == 60
 
 
+@only_on("sqlite")
 def test_what_was_removed_stays_so_when_the_storage_process_dies(url, rows, make_node, make_phone):
     node = make_node(settings(url, BACK, "interval_seconds = 3600")).start()
     phone = make_phone(node)
@@ -127,6 +132,7 @@ def test_sql_only_shares_one_database(url, engine, rows, make_node, make_phone):
     assert phones[1].try_register("shared", cseq=30, expires=0) == 200
     phones[0].send(phones[0].invite("nobody"))
     assert phones[0].final("INVITE").status in {404, 480}
+    wait_for(lambda: rows("SELECT 1 FROM location WHERE username = 'u0'") == [])
 
     def told() -> set[str]:  # either node may be the one that finds the row too old
         return {event.partition(" ")[0] for node in nodes for event in past(node, "u0")}

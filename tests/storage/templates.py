@@ -1,0 +1,49 @@
+"""Databases with empty tables: copies of one that `sipherd db create` has made, which is dearer."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+from loadtests.databases.postgresql import PostgreSql
+from loadtests.databases.sql_server import USER, SqlServer
+from workers.storage.setup import create, statement_for
+
+TEMPLATE = "template"
+
+
+class Templates:
+    """One for each kind of database, made when it is first wanted."""
+
+    def __init__(self, folder: Path) -> None:
+        self.file = folder / f"{TEMPLATE}.db"
+        self.statements: dict[SqlServer, str] = {}  # that make a copy, whose name is `{0}`
+
+    def in_file(self, file: Path) -> str:
+        """The URL of a copy in SQLite."""
+        if not self.file.exists():
+            create(f"sqlite:///{self.file}")
+        shutil.copy(self.file, file)
+        return f"sqlite:///{file}"
+
+    def on_server(self, server: SqlServer, database: str) -> str:
+        """The URL of a copy on this server."""
+        if server not in self.statements:
+            server.prepared(TEMPLATE)
+            self.statements[server] = copying(server)
+        server.sql(self.statements[server].format(database))
+        return server.address(database)
+
+
+def copying(server: SqlServer) -> str:
+    if isinstance(server, PostgreSql):
+        return f"CREATE DATABASE {{0}} OWNER {USER} TEMPLATE {TEMPLATE}"
+    tables = server.sql("SHOW TABLES", TEMPLATE).split()
+    return ";".join(
+        [
+            "CREATE DATABASE {0} CHARACTER SET utf8mb4; USE {0}",
+            *(f"CREATE TABLE {table} LIKE {TEMPLATE}.{table}" for table in tables),
+            f"INSERT INTO version SELECT * FROM {TEMPLATE}.version",
+            statement_for("mysql"),
+        ]
+    )
