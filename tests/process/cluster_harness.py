@@ -7,6 +7,7 @@ from typing import Any
 from loadtests.machine.ports import free_port
 from loadtests.phones.phone import Phone
 from tests.process.process_harness import SETTINGS, Make, Server, is_alive, wait_for
+from workers.control.client import ask
 
 HEAD = """
 [node]
@@ -72,7 +73,10 @@ def register(server: Server, user: str, cseq: int = 1, expires: int = 600) -> No
 
 
 def knows(server: Server, user: str) -> bool:
-    return any(row["AOR"].startswith(f"{user}@") for row in phones(server))
+    """Asked by a command that needs no fork, for tests ask until it does."""
+    answer = ask(server.runtime, "ul_show_contact", ["location", user])
+    assert "result" in answer or answer["error"]["message"] == "AOR not found", answer
+    return "result" in answer
 
 
 def phones(server: Server) -> list[dict[str, Any]]:

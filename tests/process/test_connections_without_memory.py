@@ -128,12 +128,19 @@ class Echo:
         return bool(came)
 
 
-@pytest.fixture
-def echo(tmp_path: Path) -> Iterator[Echo]:
-    made = Echo(tmp_path)
+@pytest.fixture(scope="module")
+def shared_echo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Echo]:
+    made = Echo(tmp_path_factory.mktemp("echo"))
     yield made
-    made.end()
     made.starter.close()
+
+
+@pytest.fixture
+def echo(shared_echo: Echo) -> Iterator[Echo]:
+    """With a process of its own."""
+    yield shared_echo
+    shared_echo.end()
+    shared_echo.process = None
 
 
 @pytest.mark.parametrize("connected", [False, True])

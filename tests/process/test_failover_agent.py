@@ -53,7 +53,8 @@ def agent(server: Server, tmp_path: Path) -> Iterator[Agent]:
         return subprocess.run(command, env=environment, check=False, timeout=120).returncode
 
     yield call
-    call("stop")
+    if (tmp_path / "sipherd.pid").exists():  # from a start until a stop
+        call("stop")
 
 
 def test_its_description_is_what_pacemaker_reads():
