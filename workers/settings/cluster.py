@@ -98,6 +98,14 @@ def _tag_name(value: str) -> str:
     return value
 
 
+def _table_name(value: str) -> str:
+    if not (value.isascii() and value.isidentifier() and len(value) <= 64):
+        raise ValueError(
+            "is no name of a table: up to 64 letters, digits and _, and no digit first"
+        )
+    return value
+
+
 def _address(value: str) -> str:
     try:
         return str(ipaddress.ip_address(value))
@@ -136,7 +144,7 @@ NodeNumber = Annotated[int, BeforeValidator(_node)]
 NodeUrl = Annotated[Endpoint, BeforeValidator(_config_url), Takes("tcp URL")]
 PublicKey = Annotated[StrictStr, AfterValidator(_key)]
 HomeAddress = Annotated[StrictStr, AfterValidator(_home)]
-TableName = Annotated[StrictStr, Field(pattern=r"^[A-Za-z_][A-Za-z0-9_]{0,63}$")]
+TableName = Annotated[StrictStr, AfterValidator(_table_name)]
 TagName = Annotated[StrictStr, AfterValidator(_tag_name)]
 TagSetting = Annotated[TagSettings, BeforeValidator(_tag)]
 

@@ -83,6 +83,7 @@ _WORDS = {
     "greater_than": "must be more than {gt}",
     "less_than_equal": "must be at most {le}",
     "string_too_short": "must have at least {min_length} characters",
+    "string_too_long": "must have at most {max_length} characters",
     "too_short": "must have at least {min_length} entry",
     "too_long": "must have at most {max_length} entries",
     "literal_error": "must be {expected}",
@@ -111,7 +112,8 @@ def _sentence(error: ErrorDetails) -> str:
     shown = _shown(error["input"])
     if kind not in _WORDS:
         return f"{name} {shown} {words}"
-    hint = ": leave out the quotes" if _means_a_value(error["input"]) else ""
+    is_quoted = kind.endswith("_type") and _means_a_value(error["input"])
+    hint = ": leave out the quotes" if is_quoted else ""
     return f"{name} {words}, not {shown}{hint}"
 
 

@@ -16,6 +16,7 @@ KEY_ID: Final = re.compile(r"AuthKey_(\w+)\.p8")
 
 _URL = re.compile(r"https?://[!-~]+")
 _SERVICE = re.compile(r"[a-z0-9.-]+")
+_TEAM = re.compile(r"[A-Z0-9]{10}")
 
 
 def web_url(value: str) -> str:
@@ -28,6 +29,12 @@ def web_url(value: str) -> str:
 def _service(value: str) -> str:
     if not _SERVICE.fullmatch(value):
         raise ValueError("must be a pn-provider in lower case, such as apns")
+    return value
+
+
+def _team(value: str) -> str:
+    if value and not _TEAM.fullmatch(value):
+        raise ValueError("is no team: Apple gives it 10 capitals and digits")
     return value
 
 
@@ -58,7 +65,7 @@ class PushSettings(Section):
     """A key of Apple's push service, which then gets pushes for `apns` and `apns.dev` directly.
     Needs `pip install 'sipherd[push]'`."""
 
-    apple_team: Annotated[StrictStr, Field(pattern=r"^([A-Z0-9]{10})?$")] = ""
+    apple_team: Annotated[StrictStr, AfterValidator(_team)] = ""
     """The team that the key belongs to: apps of others are not told. Empty: that of the first app
     for which Apple takes it."""
 

@@ -275,6 +275,19 @@ def test_packages_that_are_missing_are_all_named():
         ),
         ("[listen]\nudp = []", "2: [listen] udp must have at least 1 entry, not []"),
         (
+            f"[node]\nsite = '{'1' * 65}'",
+            f'2: [node] site must have at most 64 characters, not "{"1" * 65}"',
+        ),
+        (
+            "[push]\napple_team = 'TEAM1234567'",
+            '2: [push] apple_team "TEAM1234567" is no team: Apple gives it 10 capitals and digits',
+        ),
+        (
+            "[cluster]\nprovisioned = ['1st']",
+            '2: [cluster] provisioned "1st" is no name of a table: '
+            "up to 64 letters, digits and _, and no digit first",
+        ),
+        (
             '[resolver]\nnameservers = ["192.0.2.1", "dns.example"]',
             '2: [resolver] nameservers "dns.example" is no address: write "192.0.2.1:53" or '
             '"[2001:db8::1]:53", not a name',
