@@ -60,8 +60,8 @@ def _prefix(value: str) -> str:
 
 
 def _own_name(value: str) -> str:
-    host, _, port = value.lower().partition(":")
-    is_port = not port or (port.isdecimal() and 0 < int(port) < 65_536)
+    host, colon, port = value.lower().partition(":")
+    is_port = not colon or (port.isascii() and port.isdecimal() and 0 < int(port) < 65_536)
     if value and not (_HOST.fullmatch(host) and is_port):
         raise ValueError('is no host name with a port: write "sbc.example.com:5061"')
     return value.lower()

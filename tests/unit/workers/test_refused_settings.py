@@ -142,6 +142,7 @@ RULES = [
     (f"{MEMBER}, our_name = 'a b' }}", "no host name with a port", f"{MEMBER}, our_name = 'a' }}"),
     (f"{MEMBER}, our_name = 'a:65536' }}", "no host name with a", f"{MEMBER}, our_name = '' }}"),
     (f"{MEMBER}, our_name = 'a:0' }}", "no host name with", f"{MEMBER}, our_name = 'a:65535' }}"),
+    *((f"{MEMBER}, our_name = 'a:{port}' }}", "no host name with", "") for port in ("", "\u0665")),
     (f"{MEMBER}, registrar = 'a b' }}", "is no SIP URI", f"{MEMBER}, registrar = '' }}"),
     (f"{MEMBER} }}\n[gateways.a]\ntable = 'dispatcher'\n{URLS}", "1: [gateways.a] has members",
      f"[gateways.a]\ntable = 'dispatcher'\n{URLS}"),
@@ -267,6 +268,7 @@ def test_a_rule(tmp_path, text, words, right):
         ("[metrics]\ncounters = ['{}']", 63, "_"),
         ("[gateways.'{}']", 64, "_.-"),
         ("[tables.'{}']", 32, "_-"),
+        ("[cluster]\nprovisioned = ['{}']", 64, "_"),
     ],
 )
 def test_names_have_letters_digits_and_a_few_signs(text, longest, signs):
