@@ -5,7 +5,7 @@ from __future__ import annotations
 import marshal
 import os
 import signal
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, Final
@@ -93,7 +93,7 @@ class Rows:
     def __init__(self) -> None:
         self.beats: Counter[int] = Counter()
         self.counted: Counter[int] = Counter()
-        self.gauges_cleared: list[int] = []
+        self.gauges: defaultdict[int, dict[int, int]] = defaultdict(dict)
         self.released: list[int] = []
 
     def row(self, row: int) -> Any:
@@ -103,9 +103,10 @@ class Rows:
         self.beats[row] = now_ms
 
     def counters(self, row: int) -> Any:
+        """The supervisor counts in its own row alone, for a row has one writer."""
         return SimpleNamespace(
-            add=lambda column, n=1: self.counted.update({column: n}),
-            set=lambda column, value: self.gauges_cleared.append(row),
+            add=lambda column, n=1: self.counted.update({} if row else {column: n}),
+            set=lambda column, value: self.gauges[row].update({column: value}),
         )
 
     def release(self, row: int) -> None:

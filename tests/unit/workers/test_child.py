@@ -25,7 +25,7 @@ from workers.revision import SUPERVISOR_ROW, ConfigRevision, RevisionBoard
 from workers.supervisor.process import Supervisor
 from workers.supervisor.resources import Resources
 from workers.supervisor.restarts import Expected, Replace, decide, note_failure
-from workers.supervisor.signals import AT_ONCE, SupervisorWait
+from workers.supervisor.signals import AT_ONCE, COMMANDS, SupervisorWait
 from workers.supervisor.slots import Exit, Slot
 
 
@@ -174,7 +174,7 @@ def test_who_could_not_be_noted_is_not_forgotten(resources):
 
 
 def test_signals_that_could_not_be_noted_are_not_forgotten(resources):
-    sent = [signal.SIGHUP, signal.SIGUSR1, signal.SIGTTIN]
+    sent, bell = sorted(COMMANDS), os.eventfd(1)
     before, waiter, read = signal.pthread_sigmask(signal.SIG_BLOCK, sent), SupervisorWait(), []
     for number in sent:
         signal.raise_signal(number)
@@ -182,16 +182,18 @@ def test_signals_that_could_not_be_noted_are_not_forgotten(resources):
         with pytest.raises(MemoryError):
             waiter.wait(None, SimpleNamespace(extend=Short().update))
         waiter.watch(resources.ready[0], lambda: read.append(os.read(resources.ready[0], 9)))
+        waiter.watch(bell, lambda: read.append(os.eventfd_read(bell)))
         os.write(resources.ready[1], b"up")
         waiter.wait(-1.0, found := deque())
+        assert (read, os.get_inheritable(waiter.signal_fd)) == ([b"up", 1], False)
         began = time.monotonic()
         waiter.wait(0.02, found)
-        assert (list(found), read, time.monotonic() - began >= 0.02) == (sent, [b"up"], True)
+        assert (list(found), len(read), time.monotonic() - began >= 0.02) == (sent, 2, True)
     finally:
         while signal.sigtimedwait(sent, 0):
             pass
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
-        os.close(waiter.signal_fd)
+        os.close(waiter.signal_fd), os.close(bell)
 
 
 CANNOT, STOPPED = "cannot start reason=x", "stopped by an error reason=x"

@@ -149,6 +149,8 @@ def test_a_new_generation_begins_where_as_many_workers_as_there_may_be_have_room
     for others, is_idle in (([126], True), ([127], False), ([1] * 7, True), ([1] * 8, False)):
         generations.leaving = [SimpleNamespace(slots=range(count)) for count in others]
         assert generations.idle == is_idle
+    generations.want(1), generations.follow()
+    assert (generations.coming, generations.wanted) == (None, 3), "it has to wait"
 
 
 def test_old_workers_read_on_at_every_address_that_the_new_ones_have_not(system):
@@ -160,8 +162,22 @@ def test_old_workers_read_on_at_every_address_that_the_new_ones_have_not(system)
 
     read: list[int] = []
     system.calls = dict.fromkeys(range(PLACES), 1)
-    assert system.run(*reload(2, 3, 4), *reload(3), *reload(4), system.send(signal.SIGQUIT)) == 0
-    assert read[1:] == [0b101, 0b001]
+    script = [*reload(2, 3, 4, 5), *reload(6, 3), *reload(2, 5), *reload(7)]
+
+    def first_ones_end() -> None:
+        system.generations.renew("a reload", 1, (Endpoint("127.0.0.8", 5060),), hold=True)
+        system.calls |= {0: 0, 1: 0}
+
+    assert system.run(*script, first_ones_end, *system.passes(2), system.send(signal.SIGQUIT)) == 0
+    assert read[1:] == [0b1101, 0b0100, 0b0100]
+    assert system.property.used == {Endpoint(f"127.0.0.{host}", 5060) for host in range(2, 9)}
+
+
+def test_a_call_at_any_old_worker_may_ring_for_as_long_as_the_file_says(system):
+    system.property.config.limits.timer_c_seconds, system.calls, gone = 30, {1: 1}, []
+    look = [*system.passes(2), lambda: gone.append(system.said("workers gone"))]
+    script = [system.send(signal.SIGTTIN), *look, system.world.later(85), *look, *look, *look]
+    assert (system.run(*script, system.send(signal.SIGTERM)), gone[:2], gone[3]) == (0, [0, 0], 1)
 
 
 def test_new_workers_are_not_ready_while_one_of_them_is_dead(system):
@@ -176,13 +192,14 @@ def test_new_workers_are_not_ready_while_one_of_them_is_dead(system):
 
 def test_a_program_that_takes_over_counts_on_from_workers_that_were_given_up(system):
     generations = system.generations
-    generations.renew("a signal", 3, (OTHER,))
-    generations.abandon("they fail")
+    for _ in range(2):
+        generations.renew("a signal", 3, (OTHER,))
+        generations.abandon("they fail")
     family = Children(system.supervisor.slots, generations.all)
     after = Generations(system.property, system.machine, family, id)
-    assert (after.wanted, after.serving.number) == (2, 1)
+    assert (after.wanted, after.serving.number, after.leaving) == (2, 1, generations.leaving)
     after.renew("upgrade", 1, (OTHER,))
-    assert after.coming.number == 3
+    assert after.coming.number == 4
 
 
 def test_workers_that_are_gone_leave_no_descriptor(system):
@@ -233,6 +250,8 @@ def test_nobody_is_sent_away_before_he_knows_that_the_server_stops(system):
         assert not system.generations.empty
         places.see(slot.index, places.version)
     assert system.generations.empty
+    places.reach(slots[1].index, WorkerPhase.SERVING)
+    assert not system.generations.empty
 
 
 EVENTS: Final = ("HUP", "HUP to others", "TTIN", "TTOU", "USR1", "kill old", "kill new", "TERM")

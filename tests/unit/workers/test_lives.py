@@ -95,6 +95,7 @@ class Life(System):
         self.broken: set[str] = set()  # titles of processes of this program that cannot start
         self.found = ""  # the version of the program that is there now
         self.is_gone = False
+        self.tried: tuple[Any, ...] = ()  # what the last trial was given
         held, machine, rows = self.property, self.machine, self.property.rows
         for name in HELD:
             setattr(held, name, getattr(Noted(held, HELD, self.note), name))
@@ -143,6 +144,7 @@ class Life(System):
         first = child.args[0]
         if not hasattr(first, "title"):
             self.trials[pid] = f"trial by {first.func.__name__}", os.dup(child.args[1])
+            self.tried = first.args
         self.note("fork", first.title if hasattr(first, "title") else self.trials[pid][0])
         return pid
 
@@ -158,10 +160,10 @@ class Life(System):
         self.end(pid, code, number)
 
     def live(self) -> None:
-        rows = self.property.rows
-        if rows.gauges_cleared:
-            self.note("no gauges of", sorted({*rows.gauges_cleared}))
-            rows.gauges_cleared.clear()
+        gauges, cleared = self.property.rows.gauges, dict.fromkeys(counters.GAUGES, 0)
+        if gauges:
+            self.note("no gauges of", sorted(row for row in gauges if gauges[row] == cleared))
+            gauges.clear()
         if self.turn:
             self.lines.append(f"{self.machine.clock - 100:.2f}  {'; '.join(self.turn)}")
             self.turn.clear()
@@ -268,6 +270,7 @@ class Life(System):
 
     def become(self, program: Program, state: list[str], environment: dict[str, str]) -> NoReturn:
         assert environment is self.property.manager.environment
+        assert (program, state[0]) == (self.tried[0], self.tried[1][0])
         if self.is_gone:
             raise FileNotFoundError(errno.ENOENT, "")
         over(self, "become", program, *state)
@@ -288,6 +291,7 @@ class Life(System):
             lineage.came.before, lineage.failed = None, "version 2: worker 3 could not start"
         config.workers.model_fields_set = frozenset()
         life.stage = life.told = Stage.RUNNING
+        self.slots.sort(key=lambda slot: slot.role == lacking)  # new kinds come last
         for slot in self.slots:
             slot.ever_up, slot.respawn_at = True, 0.0
             if slot.role != lacking:
@@ -314,7 +318,7 @@ def life(monkeypatch: pytest.MonkeyPatch) -> Iterator[Life]:
     life.property.lineage.command = "the program that is there"  # type: ignore[assignment]
     monkeypatch.setattr("workers.supervisor.reload.changes", lambda old, new: [])
     monkeypatch.setattr(upgrade, "state_of", state_of)
-    monkeypatch.setattr(upgrade, "returned", lambda state, *_: state)
+    monkeypatch.setattr(upgrade, "returned", lambda state, _, why: [f"({why})", *state])
     monkeypatch.setattr(upgrade, "end_permission", lambda: life.note("end permission"))
     monkeypatch.setattr(upgrade, "hand_over", life.become)
     yield life
@@ -338,4 +342,5 @@ def test_every_step(title: str, text: str, life: Life, request: Any) -> None:
         row for line in life.lines + counted for row in wrap(line, 140, subsequent_indent="      ")
     )
     found = "\n".join([happens, *rows])
+    assert "end permission" not in found or life.property.lineage.before is None
     assert found == recorded(request, LIVES, title, text, found)

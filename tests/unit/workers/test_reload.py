@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import marshal
 import os
+import signal
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -23,6 +24,7 @@ from workers.settings.policy_script import compile_script
 from workers.settings.sections import Config
 from workers.supervisor.process import Changes
 from workers.supervisor.reload import (
+    GENTLE_S,
     MISTAKE_CHARACTERS,
     MISTAKES_TOLD,
     PATIENCE_S,
@@ -54,7 +56,7 @@ class World:
         self.killed: list[int] = []
         self.hurried: list[int] = []
         self.nice = 7
-        self.fork_fails = False
+        self.fork_fails: Exception | None = None
         say = lambda event, **fields: self.said.append((event, fields))  # noqa: E731
         self.log = SimpleNamespace(notice=say, warning=say, error=say)
         count = SimpleNamespace(add=lambda column: None)
@@ -80,9 +82,10 @@ class World:
 
     def fork(self, child: Any) -> int:
         if self.fork_fails:
-            raise OSError(11, "Resource temporarily unavailable")
+            raise self.fork_fails
         self.trials += 1
         assert child.args[0].args == (self.board, self.config, self.script, self.nice)
+        assert not os.get_inheritable(child.args[1])
         self.said_by_trial = os.dup(child.args[1])
         return 77
 
@@ -339,8 +342,8 @@ def test_an_offer_that_follows_a_refused_one_is_another():
     [
         (
             ExitCode.CONFIG_ERROR,
-            b"x.toml:3: no.\n\n  x.toml:4: cut \xc3\n",
-            ["x.toml:3: no.", "x.toml:4: cut \ufffd"],
+            b"x.toml:3:\fno.\n\n  x.toml:4: cut \xc3\n",
+            ["x.toml:3:\fno.", "x.toml:4: cut \ufffd"],
         ),
         (ExitCode.CONFIG_ERROR, b"", ["trying it ended by exit status 4 (config error)"]),
         (ExitCode.CRASHED, b"", ["trying it ended by exit status 1 (crashed)"]),
@@ -353,6 +356,30 @@ def test_a_trial_that_fails_is_told(status, said, reasons):
     world.tried(None, status, said)
     assert (world.reasons, {*os.listdir("/proc/self/fd")} - before) == (reasons, set())
     assert world.board.offered == 1
+
+
+def test_a_trial_begins_when_workers_may_and_is_over_when_it_ends_whoever_holds_its_pipe():
+    world = World()
+    world.generations.idle = False
+    world.changes.reload(), world.tick()
+    assert world.trials == 0
+    world.generations.idle = True
+    world.tick(1.0)
+    world.changes.process_ended(Exit(1, ExitCode.CRASHED)), world.tick()
+    assert (world.reasons, world.changes.due(1.0)) == ([], 1.0 + GENTLE_S)
+    world.changes.process_ended(Exit(77, None, signal.SIGSEGV)), world.tick()
+    assert "killed by SIGSEGV" in str(world.reasons)
+    os.close(world.said_by_trial)
+
+
+def test_a_reload_that_ends_by_an_unexpected_error_is_not_the_last():
+    world = World()
+    world.fork_fails = ValueError("?")
+    with pytest.raises(ValueError, match=r"\?"):
+        world.tried(None)
+    world.fork_fails = None
+    world.tried(ConfigRevision(NEW, CODE)), world.answers()
+    assert world.config == NEW
 
 
 def test_who_waits_for_a_reload_is_told_of_the_first_mistakes():
@@ -385,13 +412,14 @@ def test_whatever_fails_in_a_trial_is_a_verdict(where, error, status, said, monk
     def failing(*args: object) -> None:
         raise error
 
-    monkeypatch.setattr("workers.supervisor.trial.signals.enter_child", lambda: None)
+    entered: list[bool] = []
+    monkeypatch.setattr("workers.supervisor.signals.enter_child", partial(entered.append, True))
     for name in ("signal.alarm", "memory.bound"):
         monkeypatch.setattr(f"workers.supervisor.reload.{name}", lambda *args: None)
     monkeypatch.setattr(f"workers.supervisor.reload.{where}", failing)
     os.set_blocking(write := os.memfd_create("said"), False)
     work = partial(try_files, RevisionBoard(), OLD, b"", 0)
-    assert be_trial(work, write) == status
+    assert (be_trial(work, write), entered) == (status, [True])
     assert os.get_blocking(write), "a program that says much is held up, and does not fail"
     assert os.pread(write, 2 * SAID_BYTES, 0).decode().endswith(said)
     os.close(write)
@@ -406,13 +434,17 @@ def test_a_trial_is_bound_in_time_and_memory_and_goes_behind_all_others(monkeypa
     assert [bound[name] for name in sorted(bound)] == [OLD.workers.memory_mb, 7, 30]
 
 
-def test_no_process_for_a_trial():
+@pytest.mark.parametrize(
+    ("error", "why"),
+    [(OSError(11, ""), "Resource temporarily unavailable"), (MemoryError(), "no memory")],
+)
+def test_no_process_for_a_trial(error, why):
     world = World()
-    world.fork_fails = True
+    world.fork_fails = error
     world.changes.reload()
     assert world.changes.due(5.0) == 5.0
     world.tick()
-    assert "Resource temporarily unavailable" in str(world.reasons[0])
+    assert world.reasons == [f"no process can be forked to try it: {why}"]
     assert world.changes.due(5.0) == FOREVER
 
 

@@ -6,6 +6,7 @@ import os
 import socket
 import time
 from collections.abc import Iterator
+from itertools import product
 from pathlib import Path
 
 import orjson
@@ -14,25 +15,29 @@ import pytest
 from loadtests.machine.ports import free_port
 from proxy.errors import SipherdError
 from proxy.limits.counters import LOG_LINES_DROPPED, NAMES
+from proxy.shm.changes import READERS
 from proxy.shm.shards import SHARDS
+from proxy.shm.worker_table import PLACES
 from proxy.sip.scanner import call_id_hash
 from tests.unit.workers.test_sockets import message_with
 from workers.child import ChildSpec
 from workers.log_levels import LEVELS
 from workers.settings.live import fixed
 from workers.settings.node import ListenSettings
+from workers.settings.policy_script import compile_script
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.supervisor import signals
 from workers.supervisor.generations import first_children, worker_slot
+from workers.supervisor.reload import is_same_code
 from workers.supervisor.resources import LogOutput, Resources
-from workers.supervisor.slots import Generation, GenerationStep
+from workers.supervisor.slots import Children, Generation, GenerationStep
 from workers.supervisor.sockets import kept_name, open_group
 from workers.supervisor.systemd import ServiceManager
-from workers.supervisor.upgrade_restore import adopt, state_of
-from workers.supervisor.upgrade_state import returned
+from workers.supervisor.upgrade_restore import adopt, adopt_family, state_of
+from workers.supervisor.upgrade_state import UpgradeState, returned
 from workers.tables.folder import FolderInUse
-from workers.version import VERSION
+from workers.version import FOLDER, VERSION
 
 SPECS = [ChildSpec("streams", int), ChildSpec("udp worker", int, count=3, reads_sockets=True)]
 
@@ -45,6 +50,7 @@ def is_open(fd: int) -> bool:
 def held(config: Config, tmp_path: Path) -> Iterator[Resources]:
     """Of a server with three workers, connections, web servers and another node."""
     given = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    given["node"]["runtime_dir"] = tmp_path / "run"
     here = [f"127.0.0.1:{free_port()}"]
     given["listen"] = {"udp": here, "tcp": here, "receive_buffer": 65_536}
     given["cluster"] = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}}
@@ -87,6 +93,7 @@ def test_a_worker_keeps_its_share_and_knows_when_its_predecessor_was_alive(held,
     ready = os.dup(held.ready[0])
     child = held.enter_child(slot, family.slots, family.generations)
     assert (child.index, child.first, child.slot, child.beaten_at) == (1, False, slot.row, 77.0)
+    assert (child.role, child.page) == ("udp worker", output.page)
     assert (child.sockets, child.neighbours) == ([group.fds[1:2]], [group.fds[2:]])
     assert [is_open(each.stop_fd) for each in family.slots] == [False, False, True, False]
     assert [*map(is_open, group.fds)] == [False, True, True]
@@ -110,6 +117,26 @@ def test_a_worker_keeps_its_share_and_knows_when_its_predecessor_was_alive(held,
         os.close(fd)
 
 
+def test_who_holds_connections_keeps_their_listeners_and_no_other_socket(held, asked):
+    family = first_children(SPECS, held.config.listen.udp)
+    held.make_room([Endpoint("127.0.0.2", free_port())], [3])
+    events = [*held.inbox_eventfds, *held.reader_eventfds, held.bell]
+    assert (len(events), any(map(os.get_blocking, events))) == (PLACES + READERS + 1, False)
+    assert not any(map(os.get_inheritable, (*events, *held.life, *held.ready)))
+    child = held.enter_child(family.slots[0], family.slots, family.generations)
+    assert (child.sockets, is_open(child.streams.listeners[0].fd)) == ([], True)
+    assert not any(is_open(fd) for group in held.groups.values() for fd in group.fds)
+
+
+def test_a_descriptor_that_was_closed_is_forgotten_though_there_is_no_other(monkeypatch):
+    slot = worker_slot(SPECS[1], 0, 1, 0)
+    slot.stop_fd = os.eventfd(0)
+    monkeypatch.setattr(os, "EFD_NONBLOCK", -1)
+    with pytest.raises(OSError, match="Invalid argument"):
+        Resources.__new__(Resources).open_slot(slot)
+    assert slot.stop_fd == -1
+
+
 def test_a_worker_of_a_later_generation_goes_by_its_number_and_its_own_addresses(held, asked):
     (old,), other = first_children(SPECS, held.config.listen.udp).generations, free_port()
     slots = [worker_slot(SPECS[1], 3 + number, 2, number) for number in range(2)]
@@ -124,21 +151,27 @@ def test_a_worker_of_a_later_generation_goes_by_its_number_and_its_own_addresses
     for row, role in ((0, "supervisor"), (slots[0].row, "udp worker 4")):
         found = held.tables.slots.row(row)
         assert (found.pid, found.role, found.version) == (os.getpid(), role, VERSION)
+        assert found.folder[-9:] == FOLDER[-9:]
         assert 1e9 < found.started_at <= time.time()
     for fd in fds:
         os.close(fd)
 
 
 def test_calls_go_to_their_owners_among_as_many_workers_as_there_are(held):
-    ((endpoint, group),) = held.groups.items()
+    """At every address, and by a Call-ID that stands as early as is looked for."""
+    endpoints = [*held.groups, Endpoint("127.0.0.2", free_port())]
+    messages = [message_with(call_id).replace(b"a@b", b"b") for call_id in "abcdefgh"]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as phone:
-        for workers in (3, 4):
-            for sent in map(message_with, "abcdefgh"):
+        for workers in (3, 2, 4):
+            if workers != held.config.workers.udp:
+                held.make_room(endpoints, [*range(3, 3 + workers)])
+                held.bind_sockets(workers)
+            for (endpoint, group), sent in product(held.groups.items(), messages):
                 phone.sendto(sent, (endpoint.host, endpoint.port))
                 assert os.read(group.fds[call_id_hash(sent) % SHARDS % workers], 999) == sent
-            held.make_room([endpoint], [3, 4, 5, 6])
-            held.bind_sockets(4)
+    assert [*held.groups] == endpoints
     held.give_back(set())
+    assert held.groups == {}
 
 
 def test_a_child_speaks_through_the_supervisor_in_its_name_and_by_its_level(held, tmp_path):
@@ -175,7 +208,7 @@ def test_what_is_not_used_is_not_made_nor_missed_by_the_next_program(config, tmp
     streams.stop_listening()
     for change, said in (
         ({"form": 0}, "another way"),
-        ({"settings": {"node": {"id": 8}}}, "id can"),
+        ({"settings": {"node": {"id": 8}, "location": {"capacity": 9}}}, "id can.*capacity can"),
     ):
         with pytest.raises(SipherdError, match=said):
             adopt(config, state.model_copy(update=change), ServiceManager(), tmp_path)
@@ -184,17 +217,38 @@ def test_what_is_not_used_is_not_made_nor_missed_by_the_next_program(config, tmp
         os.close(fd)
 
 
+def test_the_next_program_knows_each_generation_and_child_as_this_one_did(held):
+    first = first_children(SPECS, held.config.listen.udp)
+    (old,), slots = first.generations, [worker_slot(SPECS[1], 5 + n, 4, n) for n in range(2)]
+    old.step, old.deadline, old.version = GenerationStep.CLOSING, 99.5, 7
+    endpoints = (Endpoint("127.0.0.3", 5070), Endpoint("127.0.0.2", 5060))
+    new = Generation(4, endpoints, slots, GenerationStep.SERVING)
+    family = Children([*first.slots, *slots], [old, new])
+    for n, slot in enumerate(family.slots):
+        slot.pid, slot.stop_fd, slot.image, slot.leaving = 100 + n, 50 + n, n, slot in old.slots
+        slot.started_at, slot.up_at, slot.heartbeat_at, slot.respawn_at = n, n + 1, n + 2, n + 3
+        slot.failures.extend([1.5, n])
+    text = state_of(held, family, reload_asked=False).model_dump_json()
+    assert adopt_family(UpgradeState.model_validate_json(text), SPECS) == family
+    held.give_back(set())
+
+
 def test_the_next_program_has_all_that_this_one_had_and_can_give_it_back(held, tmp_path):
     family = first_children(SPECS, held.config.listen.udp)
     held.nice, held.script = 3, b"of this program"
     held.lineage.pinned = held.lineage.command.model_copy(update={"path": "/opt/1"})
     held.board.offer(), held.board.settle(holds=True)
-    held.board.set_active(family.slots[0].row, 1)
+    held.board.set_active(family.slots[1].row, 1)
+    held.make_room([Endpoint("127.0.0.2", free_port())], [3])
     held.lookups.put(b"a question"), held.clusterer.put(b"an order")
     state = state_of(held, family, reload_asked=False)
     assert (state.command, state.before.command) == (held.lineage.command, held.lineage.pinned)
     state = state.model_copy(update={"backlog": '"\xc3\xa4 waits"\n'})
+    del state.files["trace-off.state"]  # as a version without it hands over
     taken = adopt(held.config, state, held.manager, tmp_path)
+    assert (tmp_path / "trace-off.state").exists()
+    bells = [[box.eventfd for box in each.streams.mailboxes] for each in (held, taken)]
+    assert bells[0] == bells[1]
     same = ("nice", "groups", "life", "ready", "secret", "inbox_eventfds", "reader_eventfds")
     same += ("lock_fd", "manager")
     held.log_output.page.set_level(LEVELS["debug"], 5)
@@ -204,10 +258,11 @@ def test_the_next_program_has_all_that_this_one_had_and_can_give_it_back(held, t
     assert [getattr(taken, name) for name in same] == [getattr(held, name) for name in same]
     assert (taken.lookups.take(9), taken.clusterer.take(9)) == ([b"a question"], [b"an order"])
     assert taken.streams.listening() == held.streams.listening()
-    assert (taken.board.holds, taken.board.active(family.slots[0].row)) == (3, 1)
-    assert (taken.lineage.number, taken.script != held.script) == (2, True)
+    assert (taken.board.holds, taken.board.active(family.slots[1].row)) == (3, 1)
+    assert is_same_code(taken.script, compile_script(held.config.routing.script))
     now = state_of(taken, family, reload_asked=False)
     assert (now.before, now.backlog) == (state.before, state.backlog)
+    assert (taken.lineage.number, now.image, now.pid, now.failed) == (2, 3, os.getpid(), "")
     taken.log.error("new")
     waited, said = map(orjson.loads, (tmp_path / "log").read_bytes().splitlines()[-2:])
     assert (waited, said["event"]) == ("ä waits", "new")

@@ -110,10 +110,12 @@ def test_a_group_keeps_what_has_its_address(group):
         stream.bind(("127.0.0.1", 0))
         with pytest.raises(SocketError, match="is something else"):
             open_group(Endpoint(*stream.getsockname()), 1, 65_536, [stream.fileno()])
+    with socket.socket(type=socket.SOCK_DGRAM) as other, pytest.raises(SocketError, match="else"):
+        adopt_group(group.endpoint, [group.fds[0], other.fileno()])
     stranger = os.dup(group.fds[0])
     os.set_blocking(stranger, True)  # as a service manager hands it down
-    again = open_group(group.endpoint, 1, 65_536, [stranger])
-    assert (again.fds, again.bound, os.get_blocking(stranger)) == ([stranger], 1, False)
+    again = open_group(group.endpoint, 1, 65_536, kept := [group.fds[1], stranger])
+    assert (again.fds, again.bound, os.get_blocking(stranger)) == (kept, 2, False)
     with pytest.raises(SocketError, match="is something else"):
         open_group(Endpoint("127.0.0.1", free_port()), 1, 65_536, [stranger])
     os.close(stranger)
@@ -148,13 +150,13 @@ def test_workers_know_their_listeners_by_the_numbers_of_those_before():
 
 
 def test_everybody_is_woken_by_the_bell_or_his_own():
-    bell, *own = (os.eventfd(0, os.EFD_NONBLOCK) for _ in range(3))
-    places = SimpleNamespace(at_work=lambda: [1])
+    bell, *own = (os.eventfd(0, os.EFD_NONBLOCK) for _ in range(4))
+    places = SimpleNamespace(at_work=lambda: [1, 2])
     held: Any = SimpleNamespace(
         bell=bell, inbox_eventfds=own, tables=SimpleNamespace(places=places)
     )
     Resources.wake_all(held)
-    assert [os.eventfd_read(each) for each in (bell, own[1])] == [1, 1]
+    assert [os.eventfd_read(each) for each in (bell, *own[1:])] == [1, 1, 1]
     for each in (bell, *own):
         os.close(each)
 
@@ -175,7 +177,7 @@ def test_the_kernel_knows_who_owns_a_call(group):
         each.close()
 
 
-LIKE_IT = ('From: "Caller" <sip:a@b>;tag=1', "Call-Info: <http://a/b>", "Session-ID: ab54de")
+LIKE_IT = ('From: "Caller" <sip:a@b>', "Call-Info: <http://a/b>", "Session-ID: ab5", "Cart-ID: 7")
 
 
 @pytest.mark.parametrize("reach", REACHES)
@@ -183,10 +185,10 @@ def test_what_begins_like_a_call_id_misleads_nobody(group, reach):
     bpf.attach_program(group.fds[0], bpf.SO_ATTACH_REUSEPORT_CBPF, steering.program(3, reach))
     members = [socket.socket(fileno=os.dup(fd)) for fd in group.fds]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
-        for at in range(3 * 8 * 8):  # each at any place of eight, and for several workers
-            name = f"{LIKE_IT[at % 3]}\r\nCall-ID: "
+        for at in range(4 * 8 * 6):  # each at any place of eight, and for several workers
+            name = f"{LIKE_IT[at % 4]}\r\nCall-ID: "
             client.sendto(
-                sent := message_with(f"{at}@192.0.2.1", name, at // 3 % 8),
+                sent := message_with(f"{at}@192.0.2.1", name, at // 4 % 8),
                 ("127.0.0.1", group.endpoint.port),
             )
             owner = (call_id_hash(sent) % SHARDS) % 3

@@ -50,15 +50,16 @@ def test_whom_the_workers_wait_for_is_forked_before_them_and_all_others_after(wo
     assert forked == [("storage", 3), ("worker 1", FIRST_ROW), ("streams 1", 1), ("streams 2", 2)]
 
 
-def test_it_serves_once_every_process_is_up(world):
-    def one_up() -> None:
-        world.property.up = {min(world.machine.living)}
+@pytest.mark.parametrize("late", [0, 2])
+def test_it_serves_once_every_process_is_up(world, late):
+    def others_up() -> None:
+        world.property.up = {*world.pids} - {world.pids[late]}
 
     def look() -> None:
         running.append(any(line.startswith("running ") for line in world.property.said))
 
     running: list[bool] = []
-    steps = [one_up, look, look, world.all_up, lambda: None, look]
+    steps = [others_up, look, look, world.all_up, lambda: None, look]
     world.machine.script = [*steps, world.term, world.all_end]
     assert world.supervisor.run() == 0
     assert running == [False, False, True]
@@ -102,6 +103,10 @@ def test_a_worker_that_was_killed_after_its_time_is_not_replaced_nor_held_agains
     )
     assert (system.machine.forks, system.machine.sent) == (3 + 3, [(1_001, signal.SIGKILL)])
     assert system.property.closed == [True]
+
+
+def test_tables_in_which_somebody_was_killed_are_not_left_as_clean(system):
+    assert (system.run(system.send(signal.SIGQUIT)), system.property.closed) == (0, [False])
 
 
 def test_stopping_writes_every_stop_fd(world):
@@ -237,9 +242,10 @@ def test_what_can_never_be_dealt_with_is_dropped_and_stops_nothing_else(world):
         world.machine.ended.append(Exit(world.pids[1], 1))
 
     rest = [*[lambda: None] * FAULTS_BORNE, world.later(1.0)]
-    assert world.run(hang_up, *rest, end, *rest) == 0
+    said: list[str] = []
+    assert world.run(hang_up, *rest, end, *rest, lambda: said.extend(world.property.said)) == 0
     assert world.machine.forks == 3
-    failed = [line for line in world.property.said if line.startswith("supervisor goes on")]
+    failed = [line for line in said if line.startswith("supervisor goes on")]
     assert len(failed) == 2 * (FAULTS_BORNE + 1), "each has had all its tries"
 
 

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from tests.unit.workers.conftest import without_rights
+from tests.unit.workers.test_resources import is_open
 from tests.unit.workers.test_sockets import free_port
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
@@ -105,18 +106,22 @@ def test_a_reload_bears_the_time_in_microseconds(listener, make):
 
 
 def test_what_was_kept_before_makes_room_for_the_sockets_that_there_are(listener, make):
-    group = SocketGroup(Endpoint("127.0.0.1", 5060), [listener.fileno()], 0, 1)
+    endpoints = [Endpoint("127.0.0.1", port) for port in (5060, 5070)]
+    groups = {each: SocketGroup(each, [listener.fileno()] * 2, 0, 2) for each in endpoints}
     manager = make({"NOTIFY_SOCKET": listener.getsockname()})
-    holdings: Any = SimpleNamespace(groups={group.endpoint: group}, manager=manager)
+    holdings: Any = SimpleNamespace(groups=groups, manager=manager)
     Resources.keep_sockets(holdings)
     said = []
-    for _ in range(2):
-        text, fds, _, _ = socket.recv_fds(listener, 999, 1)
+    for _ in range(4):
+        text, fds, _, _ = socket.recv_fds(listener, 999, 9)
         said.append((text.decode(), len(fds)))
         for fd in fds:
             os.close(fd)
-    name = "FDNAME=udp-127.0.0.1-5060"
-    assert said == [(f"FDSTOREREMOVE=1\n{name}", 0), (f"FDSTORE=1\n{name}", 1)]
+    assert said == [
+        (f"{word}=1\nFDNAME=udp-127.0.0.1-{port}", count)
+        for port in (5060, 5070)
+        for word, count in (("FDSTOREREMOVE", 0), ("FDSTORE", 2))
+    ]
 
 
 def test_more_sockets_than_fit_into_a_message_are_kept(listener, make):
@@ -155,8 +160,9 @@ def test_an_address_that_is_elsewhere_and_a_small_buffer_are_told(log, lines):
     addresses = [f"{host}:{free_port()}" for host in ("127.0.0.1", "192.0.2.77")]
     config = Config.model_validate({"listen": {"udp": addresses, "receive_buffer": most + 8}})
     with without_rights():
-        for group in _open_groups(config, log, {}).values():
-            group.close()
+        groups = _open_groups(config, log, {})
+    for endpoint in config.listen.udp:
+        groups[endpoint].close()
     remedy = f'remedy="sysctl -w net.core.rmem_max={most + 8}"'
     assert [line.partition("]: ")[2].strip() for line in lines] == [
         "address is not on this machine yet address=192.0.2.77",
@@ -166,10 +172,9 @@ def test_an_address_that_is_elsewhere_and_a_small_buffer_are_told(log, lines):
 
 def test_kept_sockets_of_another_address_are_closed(log, lines):
     listen = {"udp": [f"127.0.0.1:{free_port()}"], "receive_buffer": 65_536}
-    ours = os.eventfd(0)
-    (group,) = _open_groups(Config.model_validate({"listen": listen}), log, {"a": [ours]}).values()
-    with pytest.raises(OSError, match="Bad file descriptor"):
-        os.fstat(ours)
-    assert lines == []
+    fds = [os.eventfd(0) for _ in range(3)]
+    kept = {"a": fds[:2], "b": fds[2:]}
+    (group,) = _open_groups(Config.model_validate({"listen": listen}), log, kept).values()
+    assert (any(map(is_open, fds)), lines) == (False, [])
     for fd in group.fds:
         os.close(fd)

@@ -66,7 +66,7 @@ def previous(area: int) -> PreviousProgram:
 
 def test_it_comes_through_a_file_as_it_was():
     before = previous(shared_bytes(64))
-    given = form(before=before)
+    given = form(before=before, backlog="a line\n" * 20_000)
     fd = upgrade_state.write(given)
     found = upgrade_state.read({VARIABLE: str(fd)})
     assert found == given
@@ -87,9 +87,13 @@ def test_what_another_version_says_besides_is_passed_over():
         (lambda: {"form": 2}, "stop the server and start it"),
         (lambda: {"family": 99}, "in another way"),
         (lambda: {"counters": ("core:x", *counters.NAMES)}, "counts other things"),
+        (lambda: {"counters": counters.NAMES[1::-1]}, "in another order"),
         (lambda: {"lock": os.eventfd(0)}, "should be / and"),
-        (lambda: {"events": {"readers": os.pipe()}}, "should be anon"),
-        (lambda: {"pipes": {"log": (os.eventfd(0), os.eventfd(0))}}, "should be pipe"),
+        (lambda: {"events": {"a": (), "readers": os.pipe()}}, "should be anon"),
+        (
+            lambda: {"pipes": {"a": os.pipe(), "b": (os.eventfd(0), os.eventfd(0))}},
+            "should be pipe",
+        ),
         (lambda: {"sockets": {"127.0.0.1:1": (shared_bytes(1),)}}, "should be socket"),
         (lambda: {"children": (place(1, stop_fd=shared_bytes(1)),)}, "should be anon"),
         (lambda: {"streams": {"16": shared_bytes(1)}}, "should be socket"),
@@ -111,7 +115,7 @@ def test_fewer_counters_than_ours_are_those_of_an_older_version():
     [{VARIABLE: "no number"}, {VARIABLE: str(2**30)}, {VARIABLE: str(shared_bytes(64))}],
 )
 def test_what_cannot_be_read_is_refused(environment):
-    with pytest.raises(SipherdError, match="cannot be read"):
+    with pytest.raises(SipherdError, match=r"cannot be read: .+$"):  # in one line
         upgrade_state.read(environment)
 
 
@@ -143,6 +147,7 @@ def test_what_is_given_back_is_what_the_one_before_had_in_its_own_words():
         update={
             "counters": counters.NAMES,
             "settings": {"node": {"id": 1, "mood": "good"}, "further": {}},
+            "image": 3,
             "events": {**came.events, "further": (os.eventfd(0),)},
             "streams": {"16": 9},
             "children": (place(1, pid=7), place(2, role="further")),
@@ -181,7 +186,7 @@ def test_a_program_is_found_where_links_led_when_it_was_started(tmp_path):
     first = tmp_path / "1"
     assert pinned.executable == str(first / "bin" / "python")
     assert pinned.arguments == (str(first / "bin" / "sipherd"), "run")
-    assert pinned.path == str(first)
+    assert (pinned.path, pinned.version) == (str(first), "1")
 
 
 @pytest.mark.parametrize(("mode", "python"), [(0o755, ""), (0o644, "/nowhere/python ")])
@@ -194,6 +199,7 @@ def test_a_script_that_can_be_run_names_its_python_itself(mode, python, tmp_path
     monkeypatch.setenv("PYTHONPATH", f":{tmp_path}")
     running, pinned = Program.running(), Program.running().pinned()
     assert (str(running), running.path) == (f"{python}{link} run", f":{tmp_path}")
+    assert running.version == VERSION
     assert (str(pinned), pinned.path) == (f"{python}{script} run", str(tmp_path))
 
 
