@@ -1,6 +1,6 @@
 """Programs from one process that has everything loaded, so that a start costs no imports.
 
-    python -m loadtests.nodes.warm_start   told by lines of JSON what to start and whose end to tell
+    python -m loadtests.nodes.warm_start   told by lines of JSON what to load, to start and to await
 
 Each is a fork that goes on as `python WORD…` would. The orders of `call_faults`, if there are any,
 hold from there on: what an interpreter does while it loads modules is not our doing.
@@ -61,6 +61,9 @@ def main() -> None:
         asked = json.loads(line)
         if "ended" in asked:
             answer = os.waitstatus_to_exitcode(os.waitpid(asked["ended"], 0)[1])
+        elif "load" in asked:
+            import_module(asked["load"])
+            answer = 0
         elif (answer := os.fork()) == 0:
             be_program(asked)
         print(answer, flush=True)
@@ -178,6 +181,10 @@ class WarmStarter:
         """Start `python WORD…`, which writes to `log`; without an environment, in this one's."""
         asked = {"words": [*words], "log": str(log), "environment": environment, "who": who}
         return WarmProcess(self, self.say(asked))
+
+    def load(self, module: str) -> None:
+        """Have a module ready that many of the next programs need, such as a database's driver."""
+        self.say({"load": module})
 
     def say(self, asked: Mapping[str, object]) -> int:
         """Ask for something, and the answer."""

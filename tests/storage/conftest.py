@@ -18,6 +18,7 @@ from loadtests.databases.postgresql import PostgreSql
 from loadtests.databases.redis_server import RedisServer
 from loadtests.databases.sql_server import SqlServer
 from loadtests.nodes.stored_node import Node
+from loadtests.nodes.warm_start import starter
 from loadtests.phones.phone import Phone
 from tests.storage.templates import Templates
 from workers.storage.database import make_engine
@@ -51,6 +52,7 @@ def shared_mariadb() -> Iterator[SqlServer]:
 
 @pytest.fixture(scope="session")
 def shared_postgresql() -> Iterator[SqlServer]:
+    starter().load("workers.storage.postgresql")
     yield from of_all_tests(PostgreSql)
 
 
