@@ -72,6 +72,7 @@ REMEMBERED_MS: Final = 90 * 86_400_000  # a removal, for nodes that are away mea
 SETTLED_MS: Final = 60_000  # so long a table must stay as empty as it suddenly is
 RECORDS_AT_ONCE: Final = 128
 LONGEST_BYTES: Final = 131_072  # of one record: its message has to pass between processes
+UNHEARD_OF: Final = KnownRecord(0, 0, 0)
 
 _WRITTEN: Final = text(
     "SELECT table_name, update_time, update_time > NOW() - INTERVAL 2 SECOND AS is_new"
@@ -182,9 +183,7 @@ class ProvisionedRows:
             changed = [number for number in changed if number in seen.sums]
         taken: Keys = []
         for some in parts(changed):
-            keys = seen.keys | self._keys_of([each for each in some if each not in seen.keys])
-            self._note(name, [(keys[each], each, seen.sums.get(each, 0)) for each in some], now_ms)
-            taken += [keys[each] for each in some]
+            taken += self._learn(name, some, seen, now_ms)
         self._is_first.discard(name)
         self._pages[name] = pages  # only now: whatever failed is looked at again
         return taken
@@ -201,11 +200,30 @@ class ProvisionedRows:
         del self._emptied_at[name]
         return False
 
-    def _keys_of(self, numbers: Sequence[int]) -> dict[int, list[str]]:
-        """The keys of records that are not there any more, or in pages that are as they were."""
-        query = select(_note.id, _note.row_key).where(_note.id.in_(numbers))
-        rows = self.reading.fetch(query) if numbers else ()
-        return {number: orjson.loads(key) for number, key in rows}
+    def _learn(self, table: str, numbers: Sequence[int], seen: Seen, now_ms: int) -> Keys:
+        """Records that are not as they were known; their keys, empty where none is left.
+
+        One that agrees with its note was not written here: the database has gone back in time.
+        """
+        query = select(_note.id, _note.row_key, _note.version, _note.told, _note.here)
+        notes = {
+            number: (orjson.loads(key), KnownRecord(*state))
+            for number, key, *state in self.reading.fetch(query.where(_note.id.in_(numbers)))
+        }
+        keys, written, restored = [], [], {}
+        for number in numbers:
+            key, state = notes.get(number, ([], UNHEARD_OF))
+            key, here = seen.keys.get(number, key), seen.sums.get(number, 0)
+            keys.append(key)
+            if key and here != state.here:
+                written.append((key, number, here))
+            else:
+                restored[number] = state
+        if written:
+            self._note(table, written, now_ms)
+        for number, state in restored.items():
+            self.known.put(table, number, state)
+        return keys
 
     def _note(self, table: str, found: Sequence[tuple[list[str], int, int]], now_ms: int) -> None:
         """Some records are others than they were: this node is the first to know."""

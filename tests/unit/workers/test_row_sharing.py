@@ -568,3 +568,20 @@ def test_tables_are_looked_through_when_they_may_have_changed(child, tmp_path, m
         assert look(side) == {}, "pages that are as they were"
         patched.setattr(ProvisionedTable, "look", away)
         assert look(side) == {}, "nobody has written"
+
+
+def test_a_database_that_is_restored_meanwhile_gets_from_the_others_what_it_has_lost(
+    child, tmp_path
+):
+    one, other = (Side(child, tmp_path, number, "domain") for number in (1, 2))
+    in_database(one, "INSERT INTO domain (domain) VALUES ('changed'), ('removed')")
+    look(one), look(other), pass_on(one, other), in_database(one, f"VACUUM INTO '{tmp_path}/copy'")
+    in_database(one, "INSERT INTO domain (domain) VALUES ('added')")
+    in_database(one, "UPDATE domain SET attrs = 'new'")
+    in_database(one, "DELETE FROM domain WHERE domain = 'removed'"), look(one), pass_on(one, other)
+    copied, restored = (sqlite3.connect(tmp_path / name) for name in ("copy", "1.db"))
+    copied.backup(restored), copied.close(), restored.close()
+    assert look(one) == {"domain": [[], ["changed"], ["removed"]]}, "no key is left of one"
+    assert (pass_on(one, other), len(pass_on(other, one)["domain"])) == ({}, 3)
+    query = "SELECT domain, attrs FROM domain ORDER BY 1"
+    assert (look(one), in_database(one, query)) == ({}, [("added", "new"), ("changed", "new")])
