@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from proxy.constants import STREAM_LISTENERS, TCP
+from proxy.constants import INTERNAL_LISTENER, STREAM_LISTENERS, TCP
 from proxy.limits.bounds import SPIRALS
 from proxy.limits.counters import BY_NAME
 from proxy.sip.address import address_by
@@ -232,3 +232,11 @@ def test_a_second_of_the_clock_is_over_when_it_is_over(tmp_path):
     worker = world(tmp_path).worker
     worker.set_time(1.0, 7_999)
     assert (worker.wall, worker.wall_ms) == (7, 7_999)
+
+
+def test_a_message_of_another_process_reaches_its_handler_whole(tmp_path):
+    here, heard = world(tmp_path), []
+    here.worker.internal_messages[7] = heard.append
+    came = b"\7" + b"x" * 60_000, b"\x08of a later version", b""
+    here.core.receive_batch([(INTERNAL_LISTENER, b"", 0, each) for each in came])
+    assert (heard, here.log.events) == ([came[0][1:]], [])

@@ -36,8 +36,11 @@ step = st.one_of(
 )
 
 
-def ringing(tmp_path: Path, queue: tuple[str, ...], method: str = "INVITE") -> Flow:
+def ringing(
+    tmp_path: Path, queue: tuple[str, ...], method: str = "INVITE", policy: str = ""
+) -> Flow:
     flow = Flow(tmp_path)
+    flow.run([f"world {policy}"])
     flow.registered("alice", "192.0.2.1:5060")
     for number, (name, q) in enumerate(zip(PHONES, queue, strict=True)):
         flow.registered(name, f"192.0.2.{number + 2}:5060", user="bob", q=q)
@@ -113,8 +116,9 @@ def test_the_best_response_follows_the_order_of_classes(statuses):
         } == {chosen}
 
 
-def test_the_messages_of_failures_are_not_kept_for_timer_c(tmp_path):
-    flow = ringing(tmp_path, ("1.0", "1.0", "1.0"))
+@pytest.mark.parametrize("policy", ["", "policy=excuse"])
+def test_the_messages_of_failures_are_not_kept_for_timer_c(tmp_path, policy):
+    flow = ringing(tmp_path, ("1.0", "1.0", "1.0"), policy=policy)
     servers = flow.world.layer.servers.of("INVITE")
     request = servers[0].user
     context = request.context  # type: ignore[union-attr]
@@ -794,3 +798,27 @@ def test_a_refusal_stays_hidden_though_another_phone_has_spoilt_our_via(tmp_path
     odd.data = odd.data.replace(b";th=", b";lost=", 1)
     answer = kit.answer(odd, 486)[-1]
     assert (answer.line, b"sip:inner" in answer.data) == ("486 Answer", False)
+
+
+@pytest.mark.parametrize(("last", "heard"), [(487, "487 Answer"), (600, "600 Answer")])
+def test_all_of_many_phones_are_cancelled_and_any_may_have_the_last_word(tmp_path, last, heard):
+    kit = kit_of(tmp_path, "request.relay(request.lookup())")
+    for host in (4, 5, 6):
+        kit.register("sip:bob@example.com", f"sip:bob@192.0.2.{host}:5060")
+    _, *others, final = kit.request("INVITE", "sip:bob@example.com")
+    for each in (*others, final):
+        kit.answer(each, 180)
+    sent = kit.hang_up() if last == 487 else kit.answer(final, last)
+    reasons = [each.header("Reason") for each in sent if each.line.startswith("CANCEL")]
+    assert reasons == ([None] * 5 if last == 487 else ['SIP;cause=600;text="Busy Everywhere"'] * 4)
+    sent = [then for each in others for then in kit.answer(each, 486)] + kit.answer(final, last)
+    assert [each.line for each in sent if each.to != final.to][-1] == heard
+
+
+def test_the_policy_hears_the_best_of_its_last_relay(tmp_path):
+    lines = "for _ in range(2): outcome = await request.relay(request.lookup())"
+    kit = kit_of(tmp_path, f"{lines}\nrequest.reply(299, str(outcome.status))")
+    _, *invites = kit.request("INVITE", "sip:bob@example.com")
+    one, other = [kit.answer(each, 404) for each in invites][-1][1:]
+    kit.answer(one, 500)
+    assert kit.answer(other, 486)[-1].line == "299 486"

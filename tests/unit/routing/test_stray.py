@@ -252,3 +252,12 @@ def test_a_name_in_the_route_of_a_call_is_resolved_once(tmp_path):
     here.deliver(request("BYE", headers=route, to_tag="b").data, CALLER)
     here.wait(10)
     assert asked == [b"edge.example.org"]
+
+
+def test_an_ack_that_goes_nowhere_confirms_no_call(tmp_path):
+    flow = Flow(tmp_path)
+    flow.run(["world dialogs=99", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
+    flow.run(["invite alice bob", "reply bob 200"])
+    answered = flow.run(["calls"])
+    assert flow.run(['ack alice swap="Max-Forwards: 70 -> Max-Forwards: 0"', "calls"]) == answered
+    assert flow.run(["ack alice", "calls"])[1:] != answered
