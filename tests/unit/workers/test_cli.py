@@ -14,6 +14,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing, redirect_stdout
+from importlib.machinery import PathFinder
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -30,6 +31,7 @@ from tests.unit.streams.pki import certificate
 from workers import cli, command_line, quick_commands
 from workers.control import client
 from workers.control.client import ask
+from workers.control.health import Health, HealthStatus
 from workers.quick_commands import paragraphs, parse_params
 from workers.reload_outcome import ReloadOutcome
 from workers.settings.cluster import read_secret_key
@@ -53,6 +55,8 @@ SECTIONS = sections(SHELL)
         (['x={"a": 1}', "y=1\n2"], {"x": {"a": 1}, "y": "1\n2"}),
         (["x=[not json"], {"x": "[not json"}),
         (["x="], {"x": ""}),
+        (["sip:a@b;x=y"], ["sip:a@b;x=y"]),
+        (['["a:", "b:"]', "x=1"], [["a:", "b:"], "x=1"]),
     ],
 )
 def test_params(words, params):
@@ -167,7 +171,7 @@ def test_wrong_arguments_have_an_exit_status_of_their_own(words, capsys, monkeyp
     ("words", "method", "params"),
     [
         (("rl_set_pid", "-0.1", "-x", "2"), "rl_set_pid", ["-0.1", "-x", "2"]),
-        (("--", "a", "--config", "-c"), "a", ["--config", "-c"]),
+        (("--", "a", "--config", "--", "-c"), "a", ["--config", "--", "-c"]),
         (("help", "--any=3", "ps"), "help", ["--any=3", "ps"]),
     ],
 )
@@ -187,7 +191,7 @@ def test_help_takes_no_server(tmp_path, capsys, monkeypatch):
     assert said("help")["ps"] == "List the processes of this node."
     assert said("help", "dialog:end_dlg") == said("help", "mi_cmd=dlg_end_dlg")
     assert "Faults" in said("help", "statistics")["sipherd:internal_errors"]
-    assert called(capsys, monkeypatch, "ctl", "help", "nope")[0] == ExitStatus.FAILED
+    assert called(capsys, monkeypatch, "ctl", "help", "ps", "nope")[0] == ExitStatus.FAILED
 
 
 def test_help_at_a_terminal():
@@ -215,6 +219,7 @@ def test_a_terminal_gets_lines_of_its_width(columns, width, tmp_path, capsys, mo
     monkeypatch.setattr(os, "isatty", lambda fd: fd == 2)
     error = {"message": "Not found.", "data": "Ask anew."}
     assert said("ps", error=error) == (1, "", "sipherd: Not found. Ask anew.\n")
+    assert said("ps", error={"message": "No advice"})[2].strip() == "sipherd: No advice."
     monkeypatch.setattr(os, "isatty", lambda fd: fd == 1)
     monkeypatch.setattr(os, "get_terminal_size", lambda _: os.terminal_size((columns, 24)))
     assert said("version", result={"Server": "x"}) == (0, "Server  x\n", "")
@@ -279,6 +284,7 @@ def test_help_shows_the_names_of_sections(words, about, capsys, monkeypatch):
     out = called(capsys, monkeypatch, *words, "--help")[1]
     assert about in out
     assert ("If FILE" in out) == ("keygen" in words), "a list has the first sentence of each"
+    assert ("key=value" in out) == ("ctl" in words), "also where a paragraph ends with it"
 
 
 def test_who_has_read_enough_gets_no_complaint(monkeypatch):
@@ -299,6 +305,20 @@ def test_a_watch_has_a_line_for_each_change(tmp_path, capsys, monkeypatch):
     assert called(capsys, monkeypatch, "health", "--watch", "-c", str(file)) == (130, said, "")
 
 
+@pytest.mark.parametrize("status", HealthStatus)
+def test_health_ends_with_the_number_of_its_answer(status, tmp_path, capsys, monkeypatch):
+    (file := tmp_path / "s.toml").touch()
+    monkeypatch.setattr("workers.control.health.look", lambda _: Health(status, "why"))
+    assert called(capsys, monkeypatch, "health", "-c", str(file)) == (status, "why\n", "")
+
+
+def test_a_command_keeps_to_the_sources_while_not_all_is_compiled(capsys, monkeypatch):
+    monkeypatch.setattr("workers.plain_sources.is_compiled", lambda: False)
+    monkeypatch.setattr(sys, "meta_path", [PathFinder, *sys.meta_path])
+    monkeypatch.setattr(cli, "run_command", lambda _: print(type(sys.meta_path[0]).__name__))
+    assert called(capsys, monkeypatch, "check") == (0, "PlainSources\n", "")
+
+
 def test_what_has_come_of_a_reload_is_said(tmp_path, capsys, monkeypatch):
     outcomes = [ReloadOutcome(1, 1, 2, "log.level,policy"), ReloadOutcome(refused=("A.", "B."))]
     monkeypatch.setattr("workers.control.reload.reload", lambda _: outcomes.pop(0))
@@ -312,9 +332,10 @@ def test_what_has_come_of_a_reload_is_said(tmp_path, capsys, monkeypatch):
 def test_who_takes_over_may_go_on_by_a_file_that_is_broken_meanwhile(tmp_path, monkeypatch):
     monkeypatch.setenv(VARIABLE, "9")
     monkeypatch.setattr("workers.start.run", sys.exit)
-    monkeypatch.setattr("gc.disable", int)
+    monkeypatch.setattr("gc.disable", (steps := ["collect garbage"]).clear)
     with pytest.raises(SystemExit, match=r"none\.toml"):
         quick_commands.run(tmp_path / "none.toml")
+    assert not steps, "what is loaded stays"
 
 
 def test_rows_are_not_typed_at_a_terminal(tmp_path, capsys, monkeypatch):
@@ -332,7 +353,7 @@ b.toml: storage.urls = ["redis://127.0.0.1", "sqlite:///a.db"]
 $ sipherd db users -c b.toml
 $ sipherd db check -c b.toml"""
     found = "\n".join(Shell(tmp_path, capsys, monkeypatch).played(text))
-    assert "database 1: dialplan 1 is left out" in found
+    assert "0: nothing to do.\n  database 1: nothing to do.\n  database 1: dialplan 1 is" in found
     assert "db users -c b.toml\n$" in found
 
 

@@ -38,6 +38,11 @@ CONTACTS = [{"Contact": "sip:a@b", "Expires": 3}, {"Contact": "sip:alice@b", "Ex
                 "Contacts  -",
             ],
         ),
+        ([{"a": 1}, "b"], ["a  1", "b"]),
+        (
+            {"a": 1, "b": [{"c": [[]], "d": {"e": {"f": 2}}}]},
+            ["a  1", "b:", "    c:", "        none", "    d:", "        f  2"],
+        ),
         ({"\a": 1, "c": 3, "\b": [[2]]}, ["\\x07  1", "c     3", "\\x08:", "    2"]),
         ({"User-Agent": "\x1b[2Jphone\n"}, ["User-Agent  \\x1b[2Jphone\\n"]),
     ],
@@ -47,10 +52,10 @@ def test_a_result_is_lines_and_columns(result, lines):
 
 
 def test_a_dump_is_a_line_for_each_contact():
-    there = {"Contact": "sip:a@10.0.0.1;ob", "Expires": 3, "User-agent": "x"}
+    there = {"Contact": "sip:a@example.com@10.0.0.1;ob", "Expires": 3, "User-agent": "x"}
     behind = {**there, "Received": "sip:192.0.2.1:1024"}
     phones = [{"AOR": "alice", "Contacts": [there, behind]}, {"AOR": "bob"}]
-    rows = phones_in({"Domains": [{"AORs": phones}]})
+    rows = phones_in({"Domains": [{"AORs": [each]} for each in phones]})
     assert [row.get("Contact") for row in rows] == ["10.0.0.1", "192.0.2.1:1024", None]
     assert [row["AOR"] for row in rows] == ["alice", "alice", "bob"]
 

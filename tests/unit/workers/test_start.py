@@ -150,13 +150,16 @@ def test_plain_sources_serve_only_where_that_is_wanted(by, monkeypatch):
         assert start.start(config) == 0
 
 
-def test_what_the_system_refuses_is_a_sentence(config):
+@pytest.mark.parametrize(
+    ("file", "what"), [(None, "the system refuses"), ("/a.log", "/a.log cannot be used")]
+)
+def test_what_the_system_refuses_is_a_sentence(config, file, what):
     def refuse(*_: object) -> None:
-        raise OSError(errno.EMFILE, "Too many open files")
+        raise OSError(errno.EMFILE, "Too many open files", file)
 
     def begin() -> None:
         start.LogOutput.open = refuse
-        with pytest.raises(SipherdError, match=r"^the system refuses: Too many open files\.$"):
+        with pytest.raises(SipherdError, match=rf"^{what}: Too many open files\.$"):
             start.serve(config, [])
 
     assert run(begin) == 0
