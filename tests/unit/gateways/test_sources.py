@@ -213,7 +213,15 @@ def test_a_gateway_in_several_sets_is_one_and_is_called_as_each_set_says():
         ("south", "sip:192.0.2.60"),
     ]
     first, kept, again = (each.members[0] for each in gateways_from(source, table).sets.values())
-    assert (first is again, first is kept) == (True, False)
+    assert (first is again, first.keeps_uri, kept.keeps_uri) == (True, False, True)
+    assert gateways_from(source, table, float).uniform is float
+
+
+def test_a_registrar_that_is_named_comes_before_the_domain_of_the_account():
+    said = {"uri": "sip:192.0.2.1", "username": "us@carrier.example", "registrar": "sip:r.example"}
+    source = GatewaySource(Path(), GatewayTable.create(None, 8))
+    source.look({"a": GatewaySetSettings.model_validate({"members": {"north": said}})})
+    assert [each.registrar for each in entries(source.groups)] == ["sip:r.example"]
 
 
 @pytest.mark.parametrize("name", ["south", "#south"])

@@ -24,6 +24,7 @@ from workers.control.commands import Commands
 from workers.internal_messages import InternalMessage
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
+from workers.storage_client import KEPT_SECONDS, StorageClient
 from workers.tables.shared_files import open_tables
 from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS, AccessTables
 from workers.timekeeper.process import Sweeper
@@ -84,13 +85,32 @@ def test_whatever_is_cached_of_a_user_is_dropped(child, tables, realm):
 
 
 def test_a_user_is_dropped_by_a_domain_that_only_the_database_has(child, tables):
-    for domain in (b"listed.example", b"Voice"):
+    node = child.config.node.model_copy(update={"domains": ("a.example", "b.example")})
+    child.config = child.config.model_copy(update={"node": node})
+    for domain in (b"listed.example", b"Voice", b"a.example", b"b.example"):
         key = subscriber_key(b"carol", b"Voice", domain, b"")
         answers_of(tables).keep(key, FOUND, b"\1", int(time.time()))
     auth = child.config.auth.model_copy(update={"realm": "Voice"})
     child.config = child.config.model_copy(update={"auth": auth})
     assert Commands(child).call("auth_drop", ["carol", "Listed.Example."]) == "OK"
     assert tables.answers.count == 0
+
+
+def test_without_a_name_everybody_is_dropped(child, tables):
+    for number in range(50):
+        answers_of(tables).keep(b"s%d" % number, FOUND, b"\1", int(time.time()))
+    assert Commands(child).call("auth_drop", []) == "OK"
+    assert tables.answers.count == 0
+
+
+def test_all_questions_that_nobody_answered_go_with_the_next(child, tmp_path_factory):
+    world = World(tmp_path_factory.mktemp("world"))
+    child.reader_eventfds = [-1] * 9  # nobody sleeps
+    questions = StorageClient(child, world.worker)
+    for seconds in (0, KEPT_SECONDS + 1, 0):
+        questions.ask(Kind.SUBSCRIBER, [b"alice", b"example.com"], Pending())
+        world.wait(seconds)
+    assert list(questions.open) == [3]
 
 
 def test_the_storage_process_of_the_first_version_tells_of_no_hashes(child, tables):

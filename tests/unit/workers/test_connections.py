@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from proxy.constants import TCP
 from proxy.errors import SipherdError
 from proxy.limits.source import source_of
 from proxy.shm.flows import NOBODY
@@ -27,6 +28,8 @@ from workers.control.connections import Connections, Stream, TooLong, accept
 from workers.control.forks import Forks
 from workers.control.process import LINE_BYTES, ControlEndpoint
 from workers.logs import Log
+from workers.settings.value_types import Endpoint
+from workers.stream_listeners import StreamListener
 from workers.streams.delivery import Delivery
 from workers.streams.process import StreamsProcess
 from workers.tables.folder import CONTROL_SOCKET
@@ -538,3 +541,13 @@ def test_who_leaves_tells_that_its_connections_are_gone(child):
         assert process.delivery.version == child.tables.places.version, "it knows who keeps calls"
         for fd in (child.parent_fd, child.stop_fd):
             os.close(fd)
+
+
+def test_a_stream_of_ours_may_come_from_an_ipv6_address_that_is_not_confirmed_yet():
+    try:
+        ours = socket.socket(socket.AF_INET6)
+    except OSError:
+        pytest.skip("no IPv6 here")
+    with ours:
+        StreamListener(1, TCP, Endpoint("2001:db8::7", 5060), ours).prepare(ours)
+        assert ours.getsockname()[0] == "2001:db8::7"

@@ -154,6 +154,10 @@ def test_all_workers_are_told(child):
     child.tables.places.announce()
     tell_workers(child, 1, b"news")
     assert [child.tables.inbox(place).pop(9)[0][-1] for place in (0, 1)] == [b"\1news"] * 2
+    while send_internal(child, 0, 1, bytes(60_000)):
+        pass
+    tell_workers(child, 1, bytes(60_000))
+    assert len(child.tables.inbox(1).pop(9)) == 1, "though the one before has no room"
 
 
 def test_a_worker_that_came_after_this_process_is_told_all_the_same(child):
@@ -161,7 +165,8 @@ def test_a_worker_that_came_after_this_process_is_told_all_the_same(child):
     place, folder, tables = 5, child.config.node.runtime_dir, child.tables
     inbox = Inbox.create(str(folder / inbox_file(place)), 65_536)
     kept = DrainingCalls.create(str(folder / kept_file(place)))
-    tables.places.enter(place, 2, WorkerCommand.DRAIN)
+    for each in (0, place):  # the first keeps no call
+        tables.places.enter(each, 2, WorkerCommand.DRAIN)
     tables.places.announce()
     kept.add(hash_call_id(b"old"))
     assert [tables.inboxes[place], tables.kept[place]] == [None, None]

@@ -19,9 +19,9 @@ from proxy.shm.table_ids import DIALOGS, LOCATION
 from proxy.sip.digest_algorithms import MD5, SHA_256, SHA_512_256
 from proxy.streams.admission import Admission
 from proxy.versions.hlc import HybridClock
-from tests.scenarios.world import address
+from tests.scenarios.world import World, address
 from tests.unit.workers.test_live_settings import with_one
-from workers.dialogs import dialog_rules_of, rules_from, subscriptions_of, tracker_of
+from workers.dialogs import dialog_rules_of, rules_from, subscriptions_of, track_calls, tracker_of
 from workers.roles import child_specs
 from workers.settings.cluster import PACE
 from workers.settings.routing_rules import authentication_rules_of, pipes_of, tables_of, use_limits
@@ -153,7 +153,17 @@ def test_an_invite_may_go_on_for_as_long_as_its_callee_may_ring(config, child):
     child.config = with_one(config, "limits", "timer_c_seconds", 1_000)
     rules = dialog_rules_of(child)
     assert rules_from(config.dialog, 7, 180, replicated=True).replicated
-    assert (rules.setup_seconds, rules.tag) == (1_120, b"vip")
+    assert (rules.setup_seconds, rules.tag, rules.anycast) == (1_120, b"vip", False)
+    cluster = config.cluster.model_copy(update={"anycast": True})
+    child.config = config.model_copy(update={"cluster": cluster})
+    assert (dialog_rules_of(child).anycast, dialog_rules_of(child).replicated) == (True, False)
+
+
+def test_a_worker_has_one_clock_for_all_that_it_writes(child, tmp_path_factory):
+    """Two could give the same version twice."""
+    worker = World(tmp_path_factory.mktemp("world")).worker
+    track_calls(child, worker)
+    assert worker.calls.tracker.store.clock is worker.clock
 
 
 def test_calls_and_who_watches_them_are_of_the_profiles_and_the_tag(config, child):
@@ -408,6 +418,7 @@ def test_processes_are_as_many_and_may_take_as_long_to_end():
     specs = child_specs(Config(**given))
     found = {each.role: (each.count, each.grace_s) for each in specs}
     assert [each.role for each in specs if each.is_awaited] == ["storage"]
+    assert [each.role for each in specs if each.reads_sockets] == ["udp worker"]
     assert [each.role for each in specs if each.last_work_s == 30] == ["control"]
     always = dict.fromkeys(("timekeeper", "tracer", "control"), (1, 7)) | {"udp worker": (3, 7)}
     wanted = {"lookups": (1, 7), "storage": (1, 17), "notifier": (1, 7), "clusterer": (1, 11)}

@@ -14,7 +14,7 @@ from typing import Any
 import orjson
 import pytest
 
-from proxy.cluster.destinations import SITE, Destinations
+from proxy.cluster.destinations import SITE, WANTED, Destinations
 from proxy.dialog.profiles import GATEWAY, Profiles, place_of, share_of
 from proxy.gateways import health
 from proxy.gateways.gateway import ASKED_NEVER, ASKED_WHILE_DOWN, GatewayEntry
@@ -44,7 +44,7 @@ from workers.child import Child
 from workers.clusterer.places import UNLIMITED, GatewayPlaces, Survey
 from workers.control.commands import Commands, gateways
 from workers.control.commands.command import CommandError
-from workers.gateways import Group, gateways_from, is_wanted, want
+from workers.gateways import GatewaySource, Group, gateways_from, is_wanted, overtaken, want
 from workers.recurrence import Recurrences
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.node import NodeSettings
@@ -536,6 +536,16 @@ def test_a_command_that_the_description_has_overtaken_does_not_come_back(child):
         keeper.tick(60.0 * turn, WALL)
         found.append(not table.is_disabled(row))
     assert found == [False, False, True, False, False, True]
+
+
+def test_a_command_about_a_carrier_is_overtaken_too_and_one_that_is_cut_off_is_none(child):
+    known = Destinations(child.tables.destinations, ME, HybridClock())
+    source = GatewaySource(Path(), child.tables.gateways)
+    source.read = {"carriers": {name: [False, False, "", []] for name in "ab"}}
+    want(GatewayEntry("#a", "", True), False, known, WALL)
+    known.tell(WANTED, b"#b", b"\1", WALL)
+    assert [each.about[-1] for each in overtaken(source, known, set(), WALL)] == [b"#a"]
+    assert [is_wanted(each, known) for each in source.carriers] == [False, False]
 
 
 def test_priorities_of_a_dispatcher_say_only_who_follows(node):

@@ -156,6 +156,13 @@ def test_the_end_of_an_older_dump_is_not_the_end_of_this_one():
     assert not table.is_complete
 
 
+def test_a_message_or_an_attribute_may_be_nothing_but_its_head():
+    table = completed(link(2), address(VIP, attributes=attribute(3, b"")))
+    assert [*module.attributes(attribute(3, b"") * 2)] == [(3, b""), (3, b"")]
+    table.begin()
+    assert table.feed(message(module.NLMSG_DONE, b"", 2))
+
+
 def test_whatever_is_not_netlink_changes_nothing():
     rng = random.Random(1)
     good = link(2) + address(VIP) + address(VIP6)

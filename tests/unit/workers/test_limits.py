@@ -35,6 +35,7 @@ from workers.tables.shared_files import open_tables
 from workers.udp.revision import flood_guard_of
 
 REQUEST = b"OPTIONS sip:a@b SIP/2.0\r\n\r\n"
+TEN_YEARS = 3_650 * 86_400
 RESPONSE = b"SIP/2.0 200 OK\r\n\r\n"
 
 
@@ -185,7 +186,9 @@ def test_a_ban_holds_at_the_other_nodes_but_for_whom_they_trust(child, config, l
         each.tables.close(clean=True)
 
 
-@pytest.mark.parametrize(("seconds", "is_possible"), [(0, False), (1, True), (4e8, False)])
+@pytest.mark.parametrize(
+    ("seconds", "is_possible"), [(0, False), (1, True), (TEN_YEARS, True), (TEN_YEARS + 1, False)]
+)
 def test_a_ban_has_an_end(bans, seconds, is_possible):
     assert not bans.ban("10.1.2.3", 1), "it is trusted"
     with nullcontext() if is_possible else pytest.raises(ValueError, match="lasts up to"):
@@ -266,6 +269,7 @@ def test_it_is_made_as_configured(config, child, log, tmp_path):
         "reqs_density_per_unit": 3,
         "trusted": ["10.0.0.0/8"],
         "wrong_passwords": 9,
+        "remove_latency": 500,
     }
     flood = Config.model_validate({"flood": settings}).flood
     child.config = config.model_copy(update={"flood": flood})
@@ -278,6 +282,7 @@ def test_it_is_made_as_configured(config, child, log, tmp_path):
     assert sum(stops(guard, Address.parse(b"10.0.0.1", 1).sockaddr, b"") for _ in range(9)) == 0
     assert sum(stops(guard, Address.parse(b"11.0.0.1", 1).sockaddr, b"") for _ in range(9)) == 5
     assert child.tables.slots.total(ids.FLOOD_STOPPED) == 5
+    assert child.tables.slots.counters(child.slot).get(ids.FLOOD_BANS) == 1
     bans = bans_of(child)
     assert bans is not None
     bans.note_wrong_password("192.0.2.9")  # which counts for a minute

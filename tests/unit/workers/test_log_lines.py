@@ -17,6 +17,7 @@ from workers.logs import (
     LINE_BYTES,
     PERIOD_S,
     Log,
+    LogPipe,
     LogSink,
     LogStyle,
     RateLimit,
@@ -63,6 +64,12 @@ def test_values_are_shown_as_they_are_and_steer_nothing():
     assert said("\x7f", **fields) == {**fields, "event": "\x7f", "b": "y", "c": str(-(2**53))}
 
 
+def test_a_quote_opens_no_value_and_a_fraction_stays_a_number():
+    fields = {"a": '"x', "b": bytearray(b"y"), "c": 0.25}
+    assert text_line(WHEN, "info", "p[7]", "e", fields).endswith(b' a="\\"x" b=y c=0.25\n')
+    assert said("e", **fields) == {**fields, "event": "e", "b": "y"}
+
+
 @pytest.mark.parametrize("render", [text_line, json_line])
 def test_a_line_is_cut_only_where_a_pipe_might_tear_it(render):
     def line(letters: int) -> bytes:
@@ -94,15 +101,24 @@ def test_the_next_program_finds_each_process_at_its_level():
     page.set_level(4, row=0)
     heir = LogLevels(fd=page.fd)
     assert [heir.level(row) for row in range(ROWS)] == [4] + [-1] * (ROWS - 1)
+    assert not os.get_inheritable(page.fd), "what a policy starts does not get it"
+    os.close(page.fd), os.close(heir.fd)  # each has its own
 
 
-def sink_at(fd: int) -> LogSink:
+def test_all_lines_that_have_gathered_are_read_at_once_and_by_no_other_program():
+    pipe, line = LogPipe(), b"x" * (LINE_BYTES - 1) + b"\n"
+    assert (pipe.write(line), pipe.write(line), pipe.read()) == (True, True, 2 * line)
+    assert not any(map(os.get_inheritable, pipe.ends))
+    os.close(pipe.ends[0]), os.close(pipe.ends[1])
+
+
+def sink_at(fd: int, lines: bytes = b"one\ntwo\n") -> LogSink:
     """One that has found this as stderr."""
     kept = os.dup(2)
     try:
         os.dup2(fd, 2)
         sink = LogSink(None)
-        sink.write(b"one\ntwo\n")
+        sink.write(lines)
     finally:
         os.dup2(kept, 2), os.close(kept)
     return sink
@@ -119,9 +135,9 @@ def test_each_line_that_nobody_gets_is_counted():
     journal, ours = socket.socketpair()
     journal.close()
     with ours:
-        sink = sink_at(ours.fileno())
+        sink = sink_at(ours.fileno(), b"line\n" * 20_000)
     sink._socket.close()
-    assert sink.dropped == 2
+    assert sink.dropped == 20_000
     full = LogSink(Path("/dev/full"), bytes(BACKLOG_BYTES - 4))
     assert [full.write(each) for each in (b"a\nb\nc\n", b"a\nb\n")] == [False, True]
     assert (full.dropped, len(full.backlog)) == (3, BACKLOG_BYTES)
@@ -140,6 +156,9 @@ def test_renamed_files_are_found_by_their_age_whatever_they_are_called(tmp_path)
         (tmp_path / name).touch(), os.utime(tmp_path / name, (age, age))
     (tmp_path / "log.d").mkdir()
     assert [each.name for each in latest_files(tmp_path / "log")] == names[1:]
+    for name in names:  # as a copy leaves them
+        os.utime(tmp_path / name, (1, 1))
+    assert [each.name for each in latest_files(tmp_path / "log")] == [*sorted(names)[2:], "log"]
 
 
 def test_a_line_says_when_and_who_whatever_other_causes_flood_the_log(log, lines, tokyo):

@@ -413,7 +413,7 @@ def test_a_day_is_three_curves(child, keeper):
     told = "Calls 5 now, at most 1,200 Phones 8 now, at most 8 Failures 4,003 in 24 hours"
     assert words(f"<body>{drawn}") == told
     assert path_of([(0, 2), (DAY_S, 8)], 8) in drawn
-    path.write_text("[[1, 2, 3], [1, 2, 3, 4, 5]]")
+    path.write_text("[[1, 2, 3], [1, 2, 3, 4.5, 5]]")
     assert samples_in(path) == [[1, 2, 3, 4]], "of an older and a newer version"
     path.write_text("[1, null]")
     assert samples_in(path) == []

@@ -6,11 +6,13 @@ import os
 import resource
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
 
 import pytest
 
 from tests.unit.workers.test_live_settings import with_one
 from workers import memory, priority
+from workers.child import set_title
 from workers.control.statistics import private_memory
 from workers.streams import process as streams
 from workers.udp import process as udp
@@ -112,11 +114,12 @@ def test_to_hurry_who_is_gone_is_no_mistake():
     priority.run_normally(pid)
 
 
-def test_who_goes_ahead_twice_goes_no_further():
+@pytest.mark.parametrize(("given", "wanted"), [(0, -10), (15, 5), (-15, -20)])
+def test_who_goes_ahead_twice_goes_no_further(given, wanted, monkeypatch):
+    monkeypatch.setattr(priority, "AT_START", given)
     if not may_go_ahead():
         pytest.skip("needs CAP_SYS_NICE")
     with process(lambda: (priority.raise_priority(), priority.raise_priority())) as pid:
-        wanted = max(priority.FIRST, priority.AT_START - priority.AHEAD)
         assert os.getpriority(os.PRIO_PROCESS, pid) == wanted
 
 
@@ -131,3 +134,18 @@ def test_memory_is_given_back_again_while_a_large_flood_ebbs():
     for floods in (20, 4, 0):
         trimmer.watch(floods * memory.FLOOD)
     assert trims == [0, 0]
+
+
+def test_a_flood_is_over_below_a_quarter_of_it():
+    trims, found = [], []
+    trimmer = memory.MemoryTrimmer(trims.append)
+    for taken in (8_000, 2_000, 1_999):
+        trimmer.watch(taken), found.append(len(trims))
+    assert found == [0, 0, 1]
+
+
+def test_a_process_is_named_by_its_role_and_the_whole_path_of_its_file(monkeypatch):
+    titles = []
+    monkeypatch.setattr("workers.child.setproctitle", titles.append)
+    set_title("udp worker 2", Path("/etc/one/sipherd.toml"))
+    assert titles == ["sipherd: udp worker 2 (/etc/one/sipherd.toml)"]

@@ -33,16 +33,25 @@ def test_everybody_hears_the_bell_once():
     assert all(is_readable(bell.fileno()) for bell in bells)
 
 
+def test_a_bell_that_counts_no_further_is_rung_without_a_mistake():
+    eventfd = os.eventfd(0, os.EFD_NONBLOCK)
+    os.eventfd_write(eventfd, 2**64 - 2)
+    add_to(eventfd)
+    assert os.eventfd_read(eventfd) == 2**64 - 2
+    os.close(eventfd)
+
+
 def test_a_note_of_any_table_wakes_readers_that_sleep():
     ring = ChangeRing.create(None, 64)
     eventfds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(3)]
     readers = Readers(ring, eventfds)
     assert ring.announce_sleep(1, ring.head)
+    assert ring.announce_sleep(2, ring.head)
     readers.wake()
     assert not is_readable(eventfds[1])
     ring.note(6, b"key")
     readers.wake()
-    assert [is_readable(each) for each in eventfds] == [False, True, False]
+    assert [is_readable(each) for each in eventfds] == [False, True, True]
     os.eventfd_read(eventfds[1])
     readers.wake()
     assert not is_readable(eventfds[1])
@@ -69,7 +78,7 @@ def test_a_turn_comes_for_news_once_and_wakes_who_follows_its_changes(child):
             assert ring.announce_sleep(0, ring.head)
             ring.note(6, b"key"), add_to(news)
         elif len(turns) == 3:
-            add_to(child.parent_fd)
+            add_to(child.parent_fd), add_to(news)  # which does not keep it
         return 20
 
     turns, ring = [], child.tables.changes
@@ -104,10 +113,11 @@ def test_a_sleep_ends_by_news_or_in_time_for_a_sign_of_life(child, has_news, mon
 def test_an_owner_is_woken_once_for_each_sleep():
     eventfd = os.eventfd(0, os.EFD_NONBLOCK)
     mailbox = Mailbox(Inbox.create(None, 4_096), eventfd)
-    assert mailbox.may_sleep()
-    for _ in "12":
-        wake_owners(sleepers := {1: mailbox.inbox}, [-1, eventfd])
-    assert (os.eventfd_read(eventfd), sleepers) == (1, {})
+    other = Inbox.create(None, 4_096)
+    assert (mailbox.may_sleep(), other.announce_sleep()) == (True, True)
+    wake_owners(sleepers := {1: mailbox.inbox, 2: other}, [-1, eventfd, eventfd])
+    assert (os.eventfd_read(eventfd), sleepers) == (2, {})
+    wake_owners({1: mailbox.inbox, 2: other}, [-1, eventfd, eventfd])
     assert (mailbox.may_sleep(), mailbox.take(9), mailbox.put(b"x")) == (True, [], True)
     assert not is_readable(eventfd), "who takes is awake"
     assert (mailbox.put(b"y"), mailbox.take(1), mailbox.may_sleep()) == (True, [b"x"], False)
