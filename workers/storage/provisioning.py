@@ -104,6 +104,7 @@ class ProvisionedRows:
         self._pages: dict[str, dict[int, SeenPage]] = {}  # as they were at the last look
         self._doubtful: dict[str, set[int]] = {}  # records that may be others in the same pages
         self._traces: Any = None  # by which a database shows that somebody has written
+        self._changes: Changes = {}  # that readers have yet to hear of, also after a failure
 
     # -- what is known -----------------------------------------------------------------------------
 
@@ -146,18 +147,20 @@ class ProvisionedRows:
         if not self.reading.transaction(self._is_touched) and not self._emptied_at:
             return {}
         traces, self._traces = self._traces, None  # if this fails, everything is looked at again
-        changes = {}
         for name in self.known.tables:
             try:
-                if keys := self._look_at(name, now_ms):
-                    changes[name] = keys
+                self._look_at(name, now_ms)
             except (BadStatement, SipherdError) as error:
                 self.tables.pop(name, None)  # or each answer would fail at it
                 self._refuse(name, 0, error)
             else:
                 self._refused.discard((name, 0))
-        if not changes:  # else they may be later than the traces, and be undone without any
+        if not self._changes:  # else they may be later than the traces, and be undone without any
             self._traces = traces
+        return self._pop_changes()
+
+    def _pop_changes(self) -> Changes:
+        changes, self._changes = self._changes, {}
         return changes
 
     def _is_touched(self, connection: Connection) -> bool:
@@ -167,7 +170,7 @@ class ProvisionedRows:
         self._traces = traces
         return is_touched
 
-    def _look_at(self, name: str, now_ms: int) -> Keys:
+    def _look_at(self, name: str, now_ms: int) -> None:
         former, numbers = self._pages.pop(name, {}), self._doubtful.pop(name, set())
         if not former:
             numbers.update(self.known.tables[name])
@@ -181,12 +184,11 @@ class ProvisionedRows:
         ):
             self._doubtful[name] = gone
             changed = [number for number in changed if number in seen.sums]
-        taken: Keys = []
         for some in parts(changed):
-            taken += self._learn(name, some, seen, now_ms)
+            keys = self._learn(name, some, seen, now_ms)
+            self._changes.setdefault(name, []).extend(keys)
         self._is_first.discard(name)
         self._pages[name] = pages  # only now: whatever failed is looked at again
-        return taken
 
     def _is_doubtful(self, name: str, gone: int, left: int, now_ms: int) -> bool:
         """Whether so much has just gone that the table may be about to be filled anew."""
@@ -210,7 +212,9 @@ class ProvisionedRows:
             number: (orjson.loads(key), KnownRecord(*state))
             for number, key, *state in self.reading.fetch(query.where(_note.id.in_(numbers)))
         }
-        keys, written, restored = [], [], {}
+        keys: Keys = []
+        written: list[tuple[list[str], int, int]] = []
+        restored: dict[int, KnownRecord] = {}
         for number in numbers:
             key, state = notes.get(number, ([], UNHEARD_OF))
             key, here = seen.keys.get(number, key), seen.sums.get(number, 0)
@@ -296,16 +300,12 @@ class ProvisionedRows:
                 record.table, number, record.version, record.told
             ):
                 wanted[record.table].append(record)
-        changes = {}
         for name, records in wanted.items():
-            taken: Keys = []
             for some in parts(records, PAGE // 2):
-                taken += self._take(self.tables[name], answer.columns[name], some)
-            if taken:
-                changes[name] = taken
-        return changes
+                self._take(self.tables[name], answer.columns[name], some)
+        return self._pop_changes()
 
-    def _take(self, table: ProvisionedTable, columns: list[str], some: Sequence[Record]) -> Keys:
+    def _take(self, table: ProvisionedTable, columns: list[str], some: Sequence[Record]) -> None:
         """Write records together or, where the database refuses one of them, one by one."""
         try:
             states = self.writing.transaction(
@@ -313,16 +313,18 @@ class ProvisionedRows:
             )
         except BadStatement as error:
             if len(some) > 1:
-                return [key for each in some for key in self._take(table, columns, [each])]
-            self._refuse(table.name, number_of(table.name, some[0].key), error)
-            return []
+                for each in some:
+                    self._take(table, columns, [each])
+            else:
+                self._refuse(table.name, number_of(table.name, some[0].key), error)
+            return
         for _, key, state in states:
             number = number_of(table.name, key)
             self.known.put(table.name, number, state)
+            self._changes.setdefault(table.name, []).append(key)
             # Who undoes this before the next look leaves pages and checksums as they were.
             self._doubtful.setdefault(table.name, set()).add(number)
             self._traces = None
-        return [key for _, key, _ in states]
 
     def _write(
         self,

@@ -373,6 +373,10 @@ def test_what_was_written_in_the_last_seconds_may_be_written_again_unseen(is_new
     assert (_traces(connection, ["domain"]) == rows) is not is_new
 
 
+def away(*_: object) -> None:
+    raise Unavailable
+
+
 def pass_on(one: Side, other: Side) -> dict[str, Any]:
     """What has changed at the other one when it has asked once; nobody looks at its tables."""
     rows = other.thread._rows
@@ -553,10 +557,6 @@ def test_a_row_that_nobody_has_looked_at_yet_is_neither_told_nor_written_over(ch
 def test_tables_are_looked_through_when_they_may_have_changed(child, tmp_path, monkeypatch):
     side = Side(child, tmp_path, 1, "domain")
     rows = side.thread._rows
-
-    def away(*_: object) -> None:
-        raise Unavailable
-
     for name in "ab":  # a new connection counts the writes anew
         rows.reading.drop_connection(), look(side), rows.reading.drop_connection()
         in_database(side, f"INSERT INTO domain (domain) VALUES ('{name}')")
@@ -585,3 +585,21 @@ def test_a_database_that_is_restored_meanwhile_gets_from_the_others_what_it_has_
     assert (pass_on(one, other), len(pass_on(other, one)["domain"])) == ({}, 3)
     query = "SELECT domain, attrs FROM domain ORDER BY 1"
     assert (look(one), in_database(one, query)) == ({}, [("added", "new"), ("changed", "new")])
+
+
+def test_changes_are_read_anew_though_the_database_left_half_way(child, tmp_path, monkeypatch):
+    one, other = (Side(child, tmp_path, number) for number in (1, 2))
+    add_user(one.url, "alice", "example.com", "example.com", "secret"), look(other)
+    in_database(one, "INSERT INTO domain (domain) VALUES ('a')")
+    for side, step in ((one, lambda: look(one)), (other, lambda: pass_on(one, other))):
+        writing = side.thread._rows.writing
+
+        def once(work: Any, writing: Any = writing) -> Any:
+            writing.transaction = away
+            return type(writing).transaction(writing, work)
+
+        writing.transaction = once
+        with pytest.raises(Unavailable):
+            step()
+        del writing.transaction
+        assert step() == {"subscriber": [["alice", "example.com"]], "domain": [["a"]]}
