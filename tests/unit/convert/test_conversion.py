@@ -146,6 +146,7 @@ def test_the_report_says_what_has_become_of_each_line(tmp_path):
     ("text", "is_refused"),
     [
         ("route { if (loose_route()) exit; t_relay(); }", False),
+        ("route { if (!has_totag()) { if (loose_route()) strip(1); } t_relay(); }", False),
         ("route { if (has_totag()) { if (!loose_route()) exit; } t_relay(); }", True),
         ('route { t_on_failure("F"); t_relay(); } failure_route[F] { loose_route(); }', True),
     ],
