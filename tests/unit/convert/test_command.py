@@ -67,6 +67,11 @@ def test_names_may_have_values(tmp_path):
     assert "@a.example" in (tmp_path / "new/test_routing.py").read_text()
 
 
+def test_a_value_from_the_command_line_keeps_its_bytes(tmp_path):
+    made = made_of(tmp_path, ROUTE.format("$rU = NAME + $fU;\nt_relay();"), NAME='"\udcf6"')
+    assert 'user=b"\\xf6%b" %' in body(made)
+
+
 @pytest.mark.parametrize(
     ("text", "said"),
     [
@@ -109,6 +114,7 @@ def test_any_byte_is_read_and_only_line_ends_end_lines(tmp_path, head):
     lines = reading.lines_of(tmp_path / "x.cfg", tmp_path)
     assert [line[1:] for line in lines[-2:]] == [(2, "a\x81\x85\fb"), (3, "c")]
     assert reading.decode("ab".encode("utf-16")[:-1]) == "a\ufffd"
+    assert reading.decode("#!define".encode("utf-8-sig")) == "#!define"
 
 
 def test_a_script_has_an_end(tmp_path):
@@ -244,6 +250,12 @@ def test_a_policy_is_laid_out_as_linters_want(tmp_path):
     assert f"def {long.lower()}(\n    request: Request,\n" in text
     assert "\nimport hashlib\nimport re\nimport time\n\nfrom proxy" in text
     assert "import parse_uri, uri_with\n" in text
+
+
+def test_a_call_that_is_opened_is_awaited_too(tmp_path):
+    long = "a" * 90
+    text = f"route[{long}] {{ if ($sp == 1) sleep(1); }}" + ROUTE.format(f"route({long}); exit;")
+    assert f"    await {long}(\n" in body(made_of(tmp_path, text))
 
 
 @pytest.mark.parametrize(
