@@ -141,8 +141,9 @@ def _filters(words: list[str]) -> dict[str, str]:
 
 
 def _ip(value: str) -> str:
+    """An address as workers compare it: without the zone of fe80::1%eth0, which they refuse."""
     try:
-        return str(ipaddress.ip_address(value.strip("[]")))
+        return str(ipaddress.ip_address(value.strip("[]"))).partition("%")[0]
     except ValueError:
         raise CommandError(INVALID_PARAMS, "Invalid params: filter ip is no address") from None
 
