@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import closing
+from types import SimpleNamespace
 
 import psycopg
 import pytest
-from sqlalchemy import create_engine, exc
+from sqlalchemy import create_engine, exc, make_url
 from sqlalchemy.exc import DBAPIError
 
 from tests.unit.workers.conftest import tokyo  # noqa: F401
+from workers.storage.database import make_engine
 from workers.storage.database_clock import DatabaseClock
 from workers.storage.database_errors import Fault, fault_of, sentence
 
@@ -50,13 +52,17 @@ def test_numbers(code, fault):
         (9001, "HY000", Fault.AWAY),
         (4999, "22001", Fault.STATEMENT),
         (4999, "HY000", Fault.UNCLEAR),
+        (4999, "42S22", Fault.UNCLEAR),
         (1213, "40001", Fault.AGAIN),
         (1213, "U0001", Fault.STATEMENT),
     ],
 )
 def test_a_trigger_may_use_any_number(code, state, fault):
-    error = Exception(code, "words")
-    vars(error)["sqlstate"] = state
+    error, driver = Exception(code, "words"), SimpleNamespace(sqlstate=lambda: state)
+    held = SimpleNamespace(invalidated=False, connection=SimpleNamespace(driver_connection=driver))
+    tell = make_engine(make_url("mysql://h/x")).dialect.dispatch.handle_error
+    for connection in (None, SimpleNamespace(invalidated=True), held):  # the others know none
+        tell(SimpleNamespace(connection=connection, original_exception=error))
     assert fault_of(DBAPIError("", {}, error)) is fault
 
 

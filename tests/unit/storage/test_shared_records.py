@@ -394,9 +394,10 @@ def test_what_found_a_closed_connection_is_asked_again_but_not_after_a_silence(
 
     store.ask(store.place)
     monkeypatch.setattr(time, "monotonic", lambda: began + 1)
+    store.disconnect = lambda: tried.append("closed")
     with suppress(Unavailable):
         assert store.ask(work) == "found"
-    assert tried == [True] * asked
+    assert tried == [True, "closed", True][: asked + 1]
 
 
 def test_who_always_loses_against_others_leaves_it_for_the_next_turn(make_network):
@@ -483,7 +484,7 @@ def test_a_store_that_takes_no_changes_is_away_until_it_takes_one(server, log, l
     store.ask(store.replace, [])
     assert "database is back database=redis://:***@memory" in lines[1]
     store.is_well = lambda: False
-    with pytest.raises(Unavailable):
+    with pytest.raises(Unavailable, match="cut off"):
         store.ask(store.place)
     errors = (OSError(), OSError("a\nb."), OSError("c" * 301))
     assert [*map(record_store.sentence, errors)] == ["OSError", "a b", "c" * 300]

@@ -104,7 +104,7 @@ FITTING: dict[str, dict[str, Any]] = {
         "profiles": ("caller",),
         "profiles_no_value": ("all",),
     },
-    "listen": {"udp": ("192.0.2.1:5060",)},
+    "listen": {"udp": ("192.0.2.8:5060", "192.0.2.1:5060")},
     "auth": {"calculate_ha1": True},
 }
 
@@ -173,6 +173,10 @@ def test_each_setting_that_opensips_had_in_another_way_is_named(
 
 REFUSING = {"registrar": FITTING["registrar"] | {"short_expires": "refuse"}}
 NO_DB = {"storage": {"mode": "single-instance-no-db"}, "dialog": {}}
+ANOTHER_CALL = (
+    "CREATE TABLE other AS SELECT * FROM dialog; UPDATE other SET dlg_id = (1 << 62) + 8; "
+    "INSERT INTO dialog SELECT * FROM other"
+)
 
 
 @pytest.mark.parametrize(
@@ -191,6 +195,13 @@ NO_DB = {"storage": {"mode": "single-instance-no-db"}, "dialog": {}}
             "UPDATE location SET domain = '' WHERE contact = 'sip:0'",
             {"storage": FITTING["storage"] | {"use_domain": False}},
             ["2 contacts have a domain"],
+        ),
+        ("UPDATE location SET domain = '' WHERE contact = 'sip:0'", {}, ["1 contacts have no"]),
+        ("UPDATE dialog SET profiles = CAST(profiles AS BLOB)", {}, []),
+        (
+            f"{ANOTHER_CALL}; UPDATE dialog SET caller_sock = 'udp:192.0.2.3:' || (dlg_id & 9)",
+            {"dialog": FITTING["dialog"] | {"hash_size": 1_024}},  # none fits both
+            ["calls came in at udp:192.0.2.3:1", "calls came in at udp:192.0.2.3:8"],
         ),
         ("UPDATE dialog SET dlg_id = 1 << 62, caller_sock = 'tcp:192.0.2.9:5060'", {}, []),
         ("UPDATE subscriber SET ha1 = password", {"auth": {}}, []),

@@ -131,6 +131,10 @@ def test_what_the_database_lacks_is_told_once(answerer, lines):
         answerer.stores.bad = bad
         answerer.answer(StorageQuery(Kind.URIS, 0, number, [b"alice", None]))
     assert sum("kind=URIS error=no" in line for line in lines) == 2, "it was well in between"
+    answerer.answer(StorageQuery(Kind.ADDRESSES, 0, 20, []))
+    answerer.stores.bad = "[]"
+    answerer.answer(StorageQuery(Kind.ADDRESSES, 0, 21, []))
+    assert sum("kind=ADDRESSES" in line for line in lines) == 2, "for another reason"
 
 
 @pytest.mark.parametrize(
@@ -432,7 +436,7 @@ def test_a_crowd_has_all_read_where_each_user_has_a_realm(child, log, tmp_path, 
     groups.note(CROWD - 1, 80.0), groups.note(CROWD - 1, 90.0)
     assert groups.after < 0, "so many in so long a time are no crowd"
     for at in (91.0, 165.0, 167.0):
-        groups.note(CROWD, at)
+        groups.note(1, at), groups.note(CROWD - 1, at)
         began.append(groups.after == 0)
         while groups.tick(now):
             pass

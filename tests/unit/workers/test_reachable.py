@@ -65,6 +65,15 @@ def test_nodes_that_lost_one_database_come_back_one_by_one_and_ever_later():
     assert patient.retry_at == 205
 
 
+def test_a_database_that_goes_away_says_why_and_draws_its_delay(monkeypatch, log, lines):
+    monkeypatch.setattr("random.random", lambda: 0.5)
+    monkeypatch.setattr(time, "monotonic", lambda: 100.0)
+    database = Database("sqlite://", log)
+    database.give_up("full")
+    assert "database is away database=sqlite:// error=full" in lines[0]
+    assert database.breaker.retry_at == 100.1875
+
+
 def test_who_answers_is_asked_again_at_once_unless_an_operator_forbids_it():
     breaker = Breaker(lambda: 1.0)
     breaker.failed(100.0)
@@ -204,6 +213,7 @@ def test_each_statement_is_a_sign_of_life():
 def test_slow_statements_are_counted_and_those_that_end_in_an_error(monkeypatch):
     counters = ProcessTable.create(None, 1, COLUMNS).counters(0)
     database = Database("sqlite://", Told())  # type: ignore[arg-type]
+    database.transaction(lambda each: each.execution_options(skip_user_error_events=True))
     count_statements(counters, database.engine)
     asked = ("SELECT 1", "SELECT 1 FROM nowhere")
     for longest_s in (60.0, -1.0):
@@ -278,11 +288,18 @@ def test_the_time_that_one_query_had_is_not_that_of_the_next(monkeypatch, readin
     """SQLite looks at the clock in a BEGIN as well, once in some thousand."""
     monkeypatch.setattr(database_module, "SQLITE_STEPS", 1)
     database = Database("sqlite://", Told(), reading)  # type: ignore[arg-type]
-    database.transaction(lambda each: database.bound(each, 60.0, 1), asks=True)
-    later = time.monotonic() + 61
-    monkeypatch.setattr(database_module, "TRUSTED_S", inf)
-    monkeypatch.setattr(time, "monotonic", lambda: later)
+    monkeypatch.setattr(time, "monotonic", lambda: 100.0)
+
+    def ask(connection: Any, at: float) -> Any:
+        database.bound(connection, 2.0, 1)
+        monkeypatch.setattr(time, "monotonic", lambda: at)
+        return connection.exec_driver_sql("SELECT 1").all()
+
+    assert database.transaction(lambda each: ask(each, 101.9), asks=True) == [(1,)]
+    monkeypatch.setattr(time, "monotonic", lambda: 103.0)
     assert database.fetch(text("SELECT 1")) == [(1,)]
+    with pytest.raises(TooSlow):
+        database.transaction(lambda each: ask(each, 105.1), asks=True)
     database.close()
 
 
@@ -337,6 +354,7 @@ def test_a_file_survives_a_power_cut_and_has_one_writer(tmp_path):
             "read_timeout=9&charset=latin1",
             {"read_timeout": 9, "charset": "latin1"},
         ),
+        ("mysql+mysqldb", "connect_timeout=9", {"connect_timeout": 9, "read_timeout": 7}),
         ("postgresql+psycopg", "", {"connect_timeout": 2, "longest_s": 4.0}),
         (
             *("postgresql+psycopg", "connect_timeout=9&read_timeout=8"),

@@ -31,6 +31,7 @@ from proxy.limits import counters as ids
 from proxy.limits.bounds import SQL_ANSWER_BYTES, SQL_ROWS
 from proxy.registrar.binding import decode
 from proxy.registrar.edit import Editor
+from proxy.registrar.row_differences import identities
 from proxy.registrar.rows import Row
 from proxy.registrar.tombstones import tombstone_of
 from proxy.routing.auth.answer_cache import FOUND
@@ -144,15 +145,17 @@ class Storage:
         with closing(sqlite3.connect(url.removeprefix("sqlite:///"))) as plain, plain:
             return plain.execute(statement, values).fetchall()
 
-    def put(self, row: Row) -> None:
+    def put(self, row: Row, database: int = 0) -> None:
         """Somebody else writes down a call."""
         marks = ", ".join("?" * len(row))
-        self.execute(f"INSERT INTO dialog ({', '.join(row)}) VALUES ({marks})", *row.values())
+        statement = f"INSERT INTO dialog ({', '.join(row)}) VALUES ({marks})"
+        self.execute(statement, *row.values(), database=database)
 
-    def refuse(self, text: str, column: str = "username") -> None:
-        """From now on the first database takes no new phone of which this is said."""
+    def refuse(self, text: str, column: str = "username", database: int = 0) -> None:
+        """From now on a database takes no new phone of which this is said."""
         judge = f"WHEN NEW.{column} = '{text}' BEGIN SELECT RAISE(ABORT, 'no'); END"
-        self.execute(f"CREATE TRIGGER judge_{column} BEFORE INSERT ON location {judge}")
+        statement = f"CREATE TRIGGER judge_{column} BEFORE INSERT ON location {judge}"
+        self.execute(statement, database=database)
 
     def fail(self, piece: str, code: int) -> list[str]:
         """The first database answers statements with an error of MySQL while they are listed."""
@@ -182,7 +185,7 @@ class Storage:
         told = [each if isinstance(each, bytes) else b"%d" % each for each in fields]
         question = encode_question(StorageQuery(kind, 0, 0, [*told]))
         assert self.child.tables.questions.push(0, b"", 0, question)
-        self.play()
+        self.turn()
         came = [data for *_, data in self.child.tables.inbox(0).pop(9)]
         return [decode_part(data[1:]) for data in came if data[0] == InternalMessage.ANSWER]
 
@@ -252,16 +255,35 @@ def test_a_phone_hears_of_its_registration_once_it_is_written(storage, monkeypat
     assert told[-1][-1][0] == InternalMessage.DURABLE
 
 
-@pytest.mark.parametrize("settings", [{"calls": "realtime"}])
-@pytest.mark.parametrize("has_phones", [True, False])
-def test_phones_and_calls_wait_for_no_database_of_the_other_kind(storage, monkeypatch, has_phones):
-    """Phones are in a key-value store, calls in SQL; one of them is away."""
+@pytest.fixture
+def store(storage: Storage, monkeypatch) -> MemoryStore:
+    """Phones are in this key-value store, calls in the second database."""
     child, store = storage.child, MemoryStore(Server())
     kinds = {"redis": lambda *_: store}
     monkeypatch.setattr(database_set, "kind_of_store", lambda url: kinds.get(url[:5]))
     urls = ("redis://127.0.0.1/0", child.config.storage.urls[1])
     child.config = with_one(child.config, "storage", "urls", urls)
     storage.end(), storage.begin()
+    return store
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}])
+def test_calls_beside_a_store_are_looked_through_and_left_with_a_farewell(storage, store):
+    tables, stores = storage.child.tables, storage.process.stores
+    storage.register("a"), storage.call(), storage.turn(1)
+    storage.call(2), storage.turn(1)
+    assert storage.users("dialog", "callid", 1) == {"call-1", "call-2"}
+    stores.followed[1].looks = iter([True])
+    assert [stores.look_on(), stores.look_on()] == [True, False]
+    tables.slots.release(3)  # the last worker
+    storage.process.finish()
+    assert [farewell_of(each)[0] > 0 for each in (tables.location, tables.dialogs)] == [False, True]
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}])
+@pytest.mark.parametrize("has_phones", [True, False])
+def test_phones_and_calls_wait_for_no_database_of_the_other_kind(storage, store, has_phones):
+    child = storage.child
     store.is_cut = not has_phones
     if has_phones:
         storage.process.stores.databases[0].breaker.failed(time.monotonic() + 1_000)
@@ -272,6 +294,10 @@ def test_phones_and_calls_wait_for_no_database_of_the_other_kind(storage, monkey
     assert storage.users("dialog", "callid", 1) == (set() if has_phones else {"call-1"})
     assert (storage.users(database=1), storage.process.stores.is_served) == (set(), False)
     assert storage.status["loaded"], "no worker waits longer to begin"
+    shown = [(each["in_use"], each["pending"]) for each in storage.status["databases"]]
+    assert shown == [(has_phones, 0), (not has_phones, 0)]
+    storage.put(opensips_row(2, 5060), database=1), storage.ask(Kind.SYNC_DIALOGS)
+    assert child.tables.dialogs.count == 1 + (not has_phones)
     assert (storage.status["away"], len(storage.status["databases"])) == (True, 2)
     assert storage.process.idle_s == 0.1, "so soon it knows who registers at other servers"
     assert (child.tables.slots.total(ids.CDB_TOTAL_QUERIES) > 0) == has_phones
@@ -284,7 +310,7 @@ def test_write_back_waits_for_its_time_or_an_order(storage, monkeypatch):
     storage.play()
     storage.register("alice")
     assert storage.play(3.9)[0] == set()
-    assert storage.status["databases"][0]["pending"] == storage.status["pending"] == 1
+    assert [each["pending"] for each in (storage.status, *storage.status["databases"])] == [1, 1, 0]
     assert not storage.status["databases"][0]["current"]
     assert storage.play(0.2)[0] == {"alice"}
     storage.register("bob")
@@ -409,6 +435,18 @@ def test_what_an_operator_says_of_a_database_holds_and_is_shown_at_once(storage)
     storage.register("a"), storage.call(), storage.ask(Kind.FLUSH)
     assert shown("pending", "current") == [[2, 2], [False, False]]
     assert (storage.status["pending"], storage.status["written"]) == (2, False)
+    for number, table in enumerate(("location", "dialog")):  # each has lost something meanwhile
+        storage.ask(Kind.SET_DATABASE, number, 1, 1), storage.ask(Kind.SET_DATABASE, number, 0, 0)
+        storage.execute(f"DELETE FROM {table}", database=number)
+    storage.ask(Kind.SET_DATABASE, 0, 1, 1), storage.ask(Kind.SET_DATABASE, 1, 1, 1)
+    assert (storage.play(1), storage.users("dialog", "callid", 1)) == ([{"a"}, {"a"}], {"call-1"})
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}])
+def test_nothing_waits_for_a_database_that_has_stood_in_for_another(storage):
+    storage.ask(Kind.SET_DATABASE, 0, 0, 0), storage.ask(Kind.SET_DATABASE, 0, 1, 1)
+    storage.register("a"), storage.call(), storage.turn(1)
+    assert (storage.status["pending"], storage.users("dialog", "callid", 1)) == (0, set())
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}, {"mode": "sql-only"}])
@@ -432,14 +470,15 @@ def test_a_start_without_any_database_has_loaded_nothing_and_says_why(storage):
         storage.process.stores.fetch(text("SELECT 1"))
 
 
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 def test_who_misses_changes_compares_everything(storage, lines):
     storage.register("b"), storage.play()
-    storage.register("a")
+    storage.register("a"), storage.call()
     storage.editor.remove(b"b@example.com", int(time.time()) * 1_000)
     ring = storage.child.tables.changes
     for _ in range(70_000):  # more than it has room for
         ring.note(99, b"x")
-    assert storage.play()[0] == {"a"}
+    assert (storage.play()[0], storage.users("dialog", "callid")) == ({"a"}, {"call-1"})
     storage.register("c"), storage.turn()
     assert storage.process.stores.pending == 0, "nothing waits for one that is not in use"
     storage.play(1)
@@ -458,6 +497,7 @@ ROWS = (
         (SQL_ROWS, 9, 60.0, Status.ANSWERED),
         (SQL_ROWS + 1, 9, 60.0, Status.TOO_LARGE),
         (4, SQL_ANSWER_BYTES // 4 - 6, 60.0, Status.TOO_LARGE),  # each has a length before it
+        (1, SQL_ANSWER_BYTES - len("zeroblob(?)") - 2 * 4, 60.0, Status.ANSWERED),
         (1 << 40, 0, 0.05, Status.TOO_LATE),
     ],
 )
@@ -590,7 +630,19 @@ def test_an_answer_that_found_a_full_inbox_is_given_in_the_next_turn(storage):
     assert storage.child.tables.inbox(0).pop(9)[0][-1][1:] == b"late"
 
 
-def test_what_is_to_be_said_of_rows_is_passed_to_the_clusterer(storage):
+def test_threads_wake_the_loop_which_passes_on_all_their_answers_in_full(storage):
+    storage.child.reader_eventfds[READER_STORAGE] = bell = os.eventfd(0)
+    storage.end(), storage.begin(), os.close(bell)
+    queries, rows = storage.process.queries, [[b"%d" % number] for number in range(201)]
+    assert queries.wake_fd == storage.process.provisioning._wake_fd == bell
+    for some in (rows, rows[:1]):
+        queries.done.put((StorageQuery(Kind.QUERY, 0, 0, []), Status.ANSWERED, some))
+    assert storage.ask(Kind.FLUSH) == rows + rows[:1]
+
+
+def test_what_is_said_of_rows_is_passed_from_and_to_the_clusterer(storage):
+    storage.ask(Kind.ROWS, b"theirs")
+    assert storage.process.provisioning._heard.get_nowait() == (0, b"theirs")
     told = []
     storage.child.clusterer = SimpleNamespace(put=lambda data: told.append(data) or True)
     storage.process.provisioning._done.put((2, b"rows"))
@@ -652,7 +704,7 @@ def test_the_next_process_knows_what_the_database_has(storage, monkeypatch, line
     assert storage.status["loaded"], "workers wait for no third one"
 
 
-@pytest.mark.parametrize("settings", [{"use_domain": False}])
+@pytest.mark.parametrize("settings", [{"use_domain": False, "policy": "parallel"}])
 def test_after_a_reload_rows_leave_out_what_is_the_first_domain_then(storage):
     child, now, found = storage.child, int(time.time()), []
     for aor in (b"a@example.com", b"b@b.example"):
@@ -663,6 +715,7 @@ def test_after_a_reload_rows_leave_out_what_is_the_first_domain_then(storage):
         storage.play(1)
         names = "username || '@' || ifnull(domain, '')"
         found.append(storage.users(column=names))
+        assert storage.users(column=names, database=1) == found[-1]
     assert found == [{"a@", "b@b.example"}, {"a@example.com", "b@"}]
 
 
@@ -707,7 +760,11 @@ def query(storage: Storage, monkeypatch) -> Iterator[Callable[[Kind, Fields], Pa
     os.close(bell)
 
 
-def test_a_policy_reads_what_it_has_changed_and_changes_nothing_by_reading(storage, query):
+def test_a_policy_reads_what_it_has_changed_and_changes_nothing_by_reading(
+    storage, query, monkeypatch
+):
+    bounds = []
+    monkeypatch.setattr(Database, "bound", lambda _, __, *told: bounds.append(told))
     storage.execute("CREATE TABLE t (a, b, c, d)")
     values = {"a": "Zoë", "b": 7, "c": 0.5, "d": None}
     change = encode_change("INSERT INTO t VALUES (:a, :b, :c, :d)", values, 1.0)
@@ -716,6 +773,8 @@ def test_a_policy_reads_what_it_has_changed_and_changes_nothing_by_reading(stora
     assert query(Kind.QUERY, hidden) == Part(17, Status.FAILED, False, [])
     read = query(Kind.QUERY, encode_query("SELECT * FROM t WHERE b = :b", {"b": 7}, 1.0))
     assert read.rows == [[b"a", b"b", b"c", b"d"], ["Zoë".encode(), b"7", b"0.5", None]]
+    assert [rows for _, rows in bounds] == [1, SQL_ROWS + 1, SQL_ROWS + 1], "one more is too many"
+    assert all(60 < seconds < 600 for seconds, _ in bounds), "what is left of its time"
 
 
 @pytest.mark.parametrize("settings", [{"mode": "single-instance-no-db", "auth": True}])
@@ -823,7 +882,8 @@ def test_a_farewell_is_of_one_node_for_one_start_and_of_all_its_databases(storag
     now = int(time.time())
     say_farewell([one], 7, [table])
     assert storage.users("sipherd_removed", "id || ' ' || (noted_at > 4e9)") == {"7 1", "9 1"}
-    assert [left_since(one, 7, table) > version_at(now) for _ in range(2)] == [True, False]
+    assert version_at(now) < left_since(one, 7, table) <= version_at(int(time.time()) + 1)
+    assert left_since(one, 7, table) == 0
     say_farewell([two], 7, [table])
     assert left_since(one, 7, table) == 0, "that is an older one"
     say_farewell([one], 7, [table])
@@ -884,7 +944,9 @@ def test_what_runs_out_in_the_database_alone_is_deleted_there(storage, rows):
         asked = request.replace(b"call-alice", call_id)
         ((status, *_),) = storage.ask(Kind.REGISTER, asked, here, b"127.0.0.1:5060")
         assert status == b"200"
-    assert len(storage.users(column="contact_id")) == rows
+    ((record,),) = storage.ask(Kind.LOOKUP, b"alice@example.com")
+    as_in_other_modes = {*identities(b"alice@example.com", decode(record), rows == 2)}
+    assert (storage.users(column="contact_id"), len(as_in_other_modes)) == (as_in_other_modes, rows)
     storage.play(11)
     assert storage.users() == {"alice"}
     storage.execute("UPDATE location SET expires = 1")
@@ -901,6 +963,7 @@ def test_what_runs_out_in_the_database_alone_is_deleted_there(storage, rows):
         kinds.append(Event.decode(body).kind)
         events.done()
     assert kinds.count(EventKind.EXPIRED) == rows, "each once"
+    assert kinds[0] == EventKind.REGISTERED
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
@@ -993,7 +1056,7 @@ def test_each_node_writes_the_records_of_its_calls_once(child, log, lines, tmp_p
     create(url)
     database = Database(url, log)
     database.transaction(schema.accounted.drop)  # `sipherd db create` was another version's
-    detail = {"start": 99.9, "answer": 100.5, "end": 160.501, "code": 200, "phrase": "Done"}
+    detail = {"start": 99.9, "answer": 100.6, "end": 160.601, "code": 200, "phrase": "Done"}
     detail |= {
         "phrase": "Done",
         "caller_tag": "a" * 65,
@@ -1043,14 +1106,31 @@ def end_call(file: Path, number: int, **more: object) -> None:
         opened.write(orjson.dumps(detail | {"variables": {}} | more) + b"\n")
 
 
-@pytest.mark.parametrize("accounts", [("17", None, "18"), (None, "17", None)])
-def test_a_column_for_a_variable_that_only_some_calls_have(storage, records, accounts):
-    for number, account in enumerate(accounts):
-        end_call(records, number, variables={"account": account} if account else {})
-    storage.execute("ALTER TABLE acc ADD COLUMN account TEXT NOT NULL DEFAULT 'none'")
+def test_a_column_for_a_variable_that_only_some_calls_have(storage, records):
+    calls = [{}, {"account": "17"}, {"rate": "2"}, {}, {"account": "18", "rate": "3"}]
+    for number, variables in enumerate(calls):
+        end_call(records, number, variables=variables)
+    for column in calls[-1]:
+        storage.execute(f"ALTER TABLE acc ADD COLUMN {column} TEXT NOT NULL DEFAULT 'none'")
     storage.turn()
-    found = storage.execute("SELECT account FROM acc ORDER BY id")
-    assert found == [(each or "none",) for each in accounts]
+    found = storage.execute("SELECT account, rate FROM acc ORDER BY id")
+    assert found == [(each.get("account", "none"), each.get("rate", "none")) for each in calls]
+
+
+def test_whole_lines_are_written_in_parts_and_no_database_is_asked_without_news(
+    storage, records, monkeypatch, lines
+):
+    monkeypatch.setattr(call_records, "LINES", 2)
+    for number in range(4):
+        end_call(records, number)
+    whole = records.read_bytes()
+    records.write_bytes(whole[:-9])  # the last one is just being written
+    assert storage.process.call_records.tick(storage.now)
+    assert storage.users("acc", "callid") == {*"01"}
+    storage.turn(), records.write_bytes(whole), storage.turn(1)
+    assert storage.users("acc", "callid") == {*"0123"}
+    storage.fail("sipherd_accounted", 1064), storage.turn(1)
+    assert not any("records wait" in line for line in lines)
 
 
 def test_calls_are_looked_for_once_a_second_and_only_where_that_is_wanted(storage, records):
@@ -1160,13 +1240,14 @@ def test_each_database_follows_the_records_of_calls_at_its_own_pace(storage, rec
 )
 def test_a_phone_hears_once_that_no_database_has_taken_it(storage, refused):
     storage.play()
-    storage.refuse("alice")
+    storage.refuse("alice"), storage.refuse("bob", database=1)
     storage.register("alice"), storage.register("bob")
     stores = storage.process.stores
     storage.process.take_notes(storage.now)
     assert stores.flush(LOCATION)
     assert [len(stores.take_refused()) for _ in range(2)] == refused
     assert storage.users() == {"bob"}
+    assert not any(each.refused for each in stores.followed), "or they would gather for ever"
 
 
 def test_it_looks_around_by_itself_even_if_nobody_wakes_it(storage):
@@ -1192,8 +1273,8 @@ def test_a_phone_hears_what_the_database_makes_of_its_registration(storage, line
         return part.status, [row[0] for row in part.rows]
 
     storage.child.tables.access.lists.publish(DOMAINS, [[b"new.example", None, b"0"]])
-    assert answer("alice") == answer("bob") == (Status.ANSWERED, [b"200"])
-    assert storage.users(column="domain") == {"new.example"}
+    assert answer("alice") == answer("bob", agent="Café") == (Status.ANSWERED, [b"200"])
+    assert storage.users(column="domain || user_agent") == {"new.examplex", "new.exampleCafé"}
     assert answer("alice", 2, 0) == (Status.ANSWERED, [b"200"])
     assert storage.users() == {"bob"}
     storage.refuse("carol")
@@ -1305,7 +1386,7 @@ def test_a_policy_changes_rows_in_the_first_database_that_may_be_used(storage, m
     assert storage.parts(Kind.LOOKUP, b"for another mode") == []
     monkeypatch.setattr(process, "WAITING", 0)
     (part,) = storage.parts(Kind.QUERY, *encode_query("SELECT 1", {}, 3.0))
-    assert part.status == Status.TOO_MANY
+    assert (part.status, queries.threads) == (Status.TOO_MANY, [])
     for each in (*writers, *readers):
         each.database.close()
 
@@ -1389,9 +1470,9 @@ def test_an_operator_sees_how_each_database_is(storage):
         | {"error": "no such table: location"},
         {**well, "url": urls[1], "state": "up", "in_use": True, "current": True},
     ]
-    named = ("mode", "policy", "loaded", "away", "tables", "pending", "written")
+    named = ("mode", "policy", "loaded", "away", "tables", "pending", "written", "lists")
     shown = [storage.status[name] for name in named]
-    assert shown == [THROUGH, "failover", True, False, [LOCATION], 0, True]
+    assert shown == [THROUGH, "failover", True, False, [LOCATION], 0, True, True]
     breaker, found = storage.process.stores.stores[0].database.breaker, []
     breaker.retry_at = inf
     for again in (b"0", b"1"):
@@ -1399,12 +1480,15 @@ def test_an_operator_sees_how_each_database_is(storage):
         storage.process.set_database(question)
         found.append(breaker.retry_at)
     assert found == [inf, 0.0], "tried again at once, if that is wanted"
+    breaker.succeeded(), storage.process.report()
+    assert storage.status["databases"][0]["state"] == "up"
 
 
-def test_whom_another_node_has_removed_is_gone_a_second_later(storage):
+@pytest.mark.parametrize(("settings", "told_by"), [({}, 0), ({"policy": "parallel"}, 1)])
+def test_whom_another_node_has_removed_is_gone_a_second_later(storage, told_by):
     storage.play()
     storage.register("a"), storage.play(1)
-    mirror, now = storage.process.stores.followed[0], int(time.time())
+    mirror, now = storage.process.stores.followed[told_by], int(time.time())
     gone = tombstone_of(phone(b"sip:a@h"), now, 8)
     gone.version = version_at(now + 2)
     told = [(b"a@example.com", gone)]
@@ -1513,32 +1597,39 @@ def test_what_is_stored_from_the_next_start_on_is_not_taken_for_removed(storage,
     assert storage.users("dialog", "callid") == {"call-1"}
 
 
+@pytest.mark.parametrize("settings", [{"policy": "parallel"}])
 def test_an_address_that_comes_has_the_rows_read_again(storage, monkeypatch, lines):
     """Another server had it until now, and has written some. Linked ones have said so before."""
     storage.play()
     child, arrivals, found = storage.child, storage.process.arrivals, []
     phone = "VALUES (?, 'example.com', 'sip:a@b', ?, '2026-01-01 00:00:00')"
     insert = f"INSERT INTO location (username, domain, contact, expires, last_modified) {phone}"
-    for number, is_here in enumerate((True, False, True, True)):
-        storage.execute(insert, f"u{number}", int(time.time()) + 600)
-        arrivals._watch.table.has = lambda _, is_here=is_here: is_here
+    listen = Config.model_validate({"listen": {"udp": ["127.0.0.1:5060", "127.0.0.2:5060"]}}).listen
+    child.config = child.config.model_copy(update={"listen": listen})
+    for number, gone in enumerate(("", "127.0.0.2", "", "")):
+        storage.execute(insert, f"u{number}", int(time.time()) + 600, database=number % 2)
+        arrivals._watch.table.has = lambda address, gone=gone: str(address) != gone
         storage.play(1)
         found.append(child.tables.location.count)
     assert found == [0, 0, 3, 3]
-    assert sum("address came address=" in line for line in lines) == 1
+    assert sum("address came address=127.0.0.2" in line for line in lines) == 1
     monkeypatch.setattr(Config, "replicates", lambda *_: True)
     assert process.Arrivals(child, storage.process.stores)._watch is None
 
 
+@pytest.mark.parametrize("settings", [{"policy": "parallel"}])
 def test_what_no_database_has_when_the_server_stops_is_said(storage, lines, monkeypatch):
     storage.play()
     for number in (0, 1):
         storage.ask(Kind.SET_DATABASE, number, 0, 0)
+    storage.child.tables.slots.release(3)  # the last worker
+    storage.process.finish()  # with nothing to be written
     storage.register("a"), storage.register("b"), storage.register("c")
     monkeypatch.setattr(process, "NOTES", 1)
-    storage.child.tables.slots.release(3)  # the last worker
+    storage.child.tables.questions.push(0, b"", 0, b"a last question")
     storage.process.finish()
-    assert any("changes not written records=3" in line for line in lines)
+    (told,) = (line for line in lines if "changes not written" in line)
+    assert ("records=3" in told, storage.child.tables.questions.empty) == (True, True)
     assert not [*storage.child.config.node.runtime_dir.glob("*.db-wal")], "the files are closed"
 
 
@@ -1578,3 +1669,28 @@ def test_a_database_that_was_lost_before_it_told_its_zone_is_asked_for_it_again(
     storage.process.stores.databases[0].answered()
     storage.ask(Kind.REGISTER, register("a", 5071, domain="example.com"), here, b"127.0.0.1:5060")
     assert min(storage.users(column="last_modified")) >= began
+
+
+@pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
+def test_rows_are_locked_for_a_register_alone_and_all_of_a_user_can_be_removed(storage):
+    here, locks = Address.parse(b"127.0.0.1", 5070).sockaddr, []
+
+    def note(_: Any, statement: Any, *__: Any) -> None:
+        if statement.is_select:
+            locks.append("FOR UPDATE" in str(statement))  # which SQLite is not told
+
+    storage.turn()
+    event.listen(storage.process.stores.databases[0].engine, "before_execute", note)
+    requests = [register("a", 5070 + n, n, 600 * (n < 3), domain="example.com") for n in (1, 2, 3)]
+    for request, rows in zip(requests, (1, 2, 0), strict=True):
+        asked = request.replace(b"<sip:a@127.0.0.1:5073>", b"*")
+        storage.ask(Kind.REGISTER, asked, here, b"127.0.0.1:5060")
+        assert len(storage.users(column="contact")) == rows
+    storage.ask(Kind.LOOKUP, b"a@example.com")
+    assert locks == [True, True, True, False]
+
+
+def test_the_patience_with_a_note_that_is_not_finished_goes_by_milliseconds(storage):
+    times = []
+    storage.process.reader = SimpleNamespace(take=lambda _, at: times.append(at) or [], overrun=0)
+    assert (storage.process.take_notes(1.5), times) == (0, [1_500])

@@ -98,6 +98,29 @@ def test_each_row_of_a_record_counts_in_its_sum(url: str) -> None:
     assert (len(before), setup.listing(url, ["uri", "address"]) != before) == (1, True)
 
 
+def test_records_are_listed_in_order_and_named_by_their_whole_key(url: str) -> None:
+    setup.create(url)
+    rows = ", ".join(f"('u', 'example.com', '{number}')" for number in range(99, 35, -1))
+    change(url, f"INSERT INTO uri (username, domain, uri_user) VALUES {rows}")
+    lines = setup.listing(url, ["uri"])
+    assert lines == sorted(lines)
+    here, there = setup.read_listing(lines), setup.read_listing(lines[1:])
+    assert setup.differences(here, there) == ["uri u example.com 36: only here"]
+
+
+def test_no_trigger_is_made_for_a_column_that_is_not_there(url: str) -> None:
+    change(url, "CREATE TABLE subscriber (id, password, ha1, ha1_sha256, ha1_sha512t256)")
+    assert "not made, for subscriber lacks ha1b" in setup.create(url)[-1]
+
+
+def test_a_server_with_few_tables_and_columns_of_its_own_is_judged_by_ours(url: str) -> None:
+    change(url, "CREATE TABLE uri (own TEXT, username CHAR(9))")
+    with create_engine(url).connect() as connection:
+        connection.dialect.name = "mysql"  # whose columns hold no more than they say
+        (words,) = (each for each in setup._faults(connection) if not each.endswith("missing"))
+    assert words == "column uri.username has room for 9 characters, not for 64"
+
+
 def test_a_table_of_another_version(url: str) -> None:
     change(url, "CREATE TABLE subscriber (id INTEGER PRIMARY KEY, username, domain, password, ha1)")
     add_user(url, "bob", "example.com", "example.com", "first")
@@ -147,8 +170,8 @@ def test_who_can_have_which_password(url: str) -> None:
 
 def test_a_password_stands_there_only_where_it_is_read(url: str) -> None:
     setup.create(url)
-    add_user(url, "bob", "example.com", "realm", "first", is_kept=True)
-    assert row(url) == [*hashes(b"first", b"realm"), "first"]
+    add_user(url, "bob", "example.com", "realm", " first ", is_kept=True)
+    assert row(url) == [*hashes(b" first ", b"realm"), " first "]
     add_user(url, "bob", "example.com", "example.com", "second")
     assert row(url) == [*hashes(b"second"), ""]
 
