@@ -198,6 +198,10 @@ def test_a_program_that_takes_over_counts_on_from_workers_that_were_given_up(sys
     family = Children(system.supervisor.slots, generations.all)
     after = Generations(system.property, system.machine, family, id)
     assert (after.wanted, after.serving.number, after.leaving) == (2, 1, generations.leaving)
+    system.property.no_room = True
+    after.want(1), after.follow()
+    assert system.property.said[-1].startswith("workers abandoned {'generation': 4,")
+    system.property.no_room = False
     after.renew("upgrade", 1, (OTHER,))
     assert after.coming.number == 4
 

@@ -54,7 +54,7 @@ def held(config: Config, tmp_path: Path) -> Iterator[Resources]:
     here = [f"127.0.0.1:{free_port()}"]
     given["listen"] = {"udp": here, "tcp": here, "receive_buffer": 65_536}
     given["cluster"] = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}}
-    given["log"] = {"format": "json", "file": tmp_path / "log"}
+    given["log"] = {"format": "json", "file": tmp_path / "log", "level": "notice"}
     config = Config.model_validate({**given, "lookups": {"enabled": True}, "workers": {"udp": 3}})
     made = Resources.open(config, LogOutput.open(config), ServiceManager(), {})
     yield made
@@ -99,6 +99,8 @@ def test_a_worker_keeps_its_share_and_knows_when_its_predecessor_was_alive(held,
     assert [*map(is_open, group.fds)] == [False, True, True]
     assert not any(map(is_open, (held.life[1], held.ready[0], output.pipe.reader)))
     assert [each.fd for each in held.streams.listeners] == [-1]
+    assert (child.config, child.tables is held.tables) == (held.config, True)
+    assert is_same_code(child.script, compile_script(held.config.routing.script))
     shared = "lookups clusterer streams inbox_eventfds reader_eventfds bell secret script board"
     assert [name for name in shared.split() if getattr(child, name) != getattr(held, name)] == []
     assert (child.stop_fd, child.parent_fd) == (slot.stop_fd, held.life[0])
@@ -140,20 +142,21 @@ def test_a_descriptor_that_was_closed_is_forgotten_though_there_is_no_other(monk
 def test_a_worker_of_a_later_generation_goes_by_its_number_and_its_own_addresses(held, asked):
     (old,), other = first_children(SPECS, held.config.listen.udp).generations, free_port()
     slots = [worker_slot(SPECS[1], 3 + number, 2, number) for number in range(2)]
-    new = Generation(2, (Endpoint("127.0.0.2", other),), slots, GenerationStep.PREPARING)
+    endpoints = (Endpoint("127.0.0.2", other), Endpoint("127.0.0.3", other))
+    new = Generation(2, endpoints, slots, GenerationStep.PREPARING)
     held.make_room(new.endpoints, [3, 4])
-    fds, slots[0].heartbeat_at = held.groups[new.endpoints[0]].fds, 77.0
+    (one, two), slots[0].heartbeat_at = (held.groups[each].fds for each in endpoints), 77.0
     child = held.enter_child(slots[0], slots, [old, new])
     assert (child.index, child.first, child.beaten_at) == (3, True, 0.0)
-    assert (child.sockets, child.neighbours) == ([fds[:1]], [fds[1:]])
-    assert [each.hostport for each in child.listeners] == [b"127.0.0.2:%d" % other]
-    assert child.predecessors == dict.fromkeys(range(3), (-1,))
+    assert (child.sockets, child.neighbours) == ([one[:1], two[:1]], [one[1:], two[1:]])
+    assert [each.hostport.decode() for each in child.listeners] == [*map(str, endpoints)]
+    assert child.predecessors == dict.fromkeys(range(3), (-1, -1))
     for row, role in ((0, "supervisor"), (slots[0].row, "udp worker 4")):
         found = held.tables.slots.row(row)
         assert (found.pid, found.role, found.version) == (os.getpid(), role, VERSION)
         assert found.folder[-9:] == FOLDER[-9:]
         assert 1e9 < found.started_at <= time.time()
-    for fd in fds:
+    for fd in (*one, *two):
         os.close(fd)
 
 
@@ -174,8 +177,24 @@ def test_calls_go_to_their_owners_among_as_many_workers_as_there_are(held):
     assert held.groups == {}
 
 
+def test_sockets_for_more_workers_that_cannot_be_had_are_a_sentence(held, tmp_path, monkeypatch):
+    ((endpoint, group),) = held.groups.items()
+    held.make_room([endpoint], [3, 4, 5, 6])
+    with socket.socket(fileno=os.dup(group.fds[3])) as fourth:
+        fourth.bind(("127.0.0.1", 0))  # no socket takes a second address
+    held.bind_sockets(4)
+    assert "socket not bound" in (tmp_path / "log").read_text()
+    monkeypatch.setattr(socket, "SOCK_DGRAM", 99)  # of which the kernel makes none
+    with pytest.raises(SipherdError, match=f"udp {endpoint} cannot be listened on"):
+        held.make_room([endpoint], [*range(3, 8)])
+    held.give_back(set())
+
+
 def test_a_child_speaks_through_the_supervisor_in_its_name_and_by_its_level(held, tmp_path):
     slot, output = worker_slot(SPECS[1], 4, 2, 0), held.log_output
+    assert output.page.level(slot.row) == LEVELS["notice"]
+    output.page.set_level(LEVELS["debug"], 0), held.log.debug("of the supervisor")
+    assert "of the supervisor" in (tmp_path / "log").read_text()
     output.page.set_level(LEVELS["debug"], slot.row)
     output.child_log(slot, int).debug("its own")
     output.pass_on()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import socket
 import time
 from types import SimpleNamespace
@@ -130,6 +131,7 @@ class World:
     def __init__(self, child) -> None:
         self.child = child
         self.tracer = Tracer(child)
+        self.now = time.monotonic()  # of the turn in which an order is obeyed
 
     def __enter__(self) -> Self:
         return self
@@ -141,7 +143,7 @@ class World:
     def order(self, order: bytes) -> list[Trace]:
         ring = self.child.tables.traced
         ring.push(INTERNAL_LISTENER, b"", 0, order)
-        self.tracer.turn(time.monotonic(), 1_000_000)
+        self.tracer.turn(self.now, 1_000_000)
         return decode(self.child.tables.traces.read())
 
     def tap(self, own: Address) -> Tap:
@@ -184,8 +186,10 @@ def test_traces_begin_and_end(child, lines, where):
 def test_a_copy_says_who_sent_what_to_whom_but_no_password(child, own, phone, protocol):
     login = BYE.replace(b"\r\n\r\n", b"\r\nAuthorization: Digest a\r\n\r\n")
     ends = [phone.hostport, own.hostport]
+    child.config = with_one(child.config, "node", "id", 12)
     with hep.Collector("udp", 5.0) as collector, World(child) as world:
-        world.begin("one", f"udp:127.0.0.1:{collector.port}"), world.begin("two", PAGE)
+        for name, where in (("a", PAGE), ("b", f"udp:127.0.0.1:{collector.port}"), ("c", PAGE)):
+            world.begin(name, where)
         tap = world.tap(own)
         tap.received([(0, phone.sockaddr, MOMENT_NS, login)])
         tap.sent([(BYE, phone, 0, None)])
@@ -193,12 +197,12 @@ def test_a_copy_says_who_sent_what_to_whom_but_no_password(child, own, phone, pr
         there, back = collector.until("BYE", 2)
     source, to = (each.decode().replace("[", "").replace("]", "") for each in ends)
     shown = login.replace(b"Digest a", b"left out")
-    assert there == hep.Copy(f"{source} -> {to}", protocol, 1_766_300_000.123456, 7, "1", shown)
+    assert there == hep.Copy(f"{source} -> {to}", protocol, 1_766_300_000.123456, 12, "1", shown)
     assert back.way == f"{to} -> {source}"
     kept = KeptMessages.join(str(child.config.node.runtime_dir / MESSAGES)).of_call(b"1", 9)
     assert kept[0] == (MOMENT_NS // 1_000, *ends, b"1", shown)
     assert [each[1:3] for each in kept] == [(*ends,), (*ends[::-1],)]
-    assert child.tables.slots.total(TRACED) == 2
+    assert child.tables.slots.counters(child.slot).get(TRACED) == 2
 
 
 def test_the_trace_of_the_configuration_has_no_end(child):
@@ -234,6 +238,7 @@ def test_who_keeps_no_history_any_more_keeps_no_messages(child):
         memory.tick(100.0 * turn, 1_766_300_000)
         memory.keep(PHONE.sockaddr, SERVER.sockaddr, 1_766_300_000_000_000, BYE)
         assert path.exists() == is_kept
+    assert path.stat().st_size >= 16_000_000
 
 
 @pytest.mark.parametrize(("is_held", "kept", "told"), [(True, [0, 0, 1], 2), (False, [1, 1, 1], 1)])
@@ -250,7 +255,7 @@ def test_a_file_of_messages_that_cannot_be_had_is_tried_again(child, lines, is_h
         memory.keep(PHONE.sockaddr, SERVER.sockaddr, MOMENT_NS // 1_000, BYE)
         found.append(memory._file is not None)
         before.close()
-    assert (found, sum("messages not kept" in line for line in lines)) == (kept, told)
+    assert (found, sum(f'not kept reason="{path}' in line for line in lines)) == (kept, told)
 
 
 def test_a_reload_sends_everything_elsewhere(child):
@@ -259,9 +264,10 @@ def test_a_reload_sends_everything_elsewhere(child):
 
     with World(child) as world:
         for wanted in ("udp:127.0.0.1:9", "udp:127.0.0.1:10", None, "udp:127.0.0.1:9"):
-            trace = TraceSettings(hep=wanted)
-            child.config = child.config.model_copy(update={"trace": trace})
-            child.prepare(child)()
+            candidate = copy.copy(child)
+            candidate.config = child.config.model_copy(update={"trace": TraceSettings(hep=wanted)})
+            commit, child.config = child.prepare(candidate), candidate.config
+            commit()
             assert traced() == ([(CONFIGURED, wanted)] if wanted else [])
         world.order(b'{"on":false}')
         assert traced() == []
@@ -303,6 +309,7 @@ def test_a_collector_sees_the_end_of_its_trace(child, is_asked_for):
             world.begin("one", url if is_asked_for else PAGE)
             collector, *_ = world.tracer._collectors.values()
             with listener.accept()[0] as there:
+                child.prepare(child)()  # a reload leaves it connected
                 world.order(b'{"end":"one"}' if is_asked_for else b'{"on":false}')
                 assert (collector.sock, there.recv(9)) == (None, b"")
 
@@ -357,7 +364,9 @@ def test_a_collector_that_does_not_read_costs_a_bound(child):
         collector.lost = 0
         for _ in range(HELD_BYTES // len(packet) + 1):
             collector.send(packet)
-        assert collector.lost >= 1
+        lost = collector.lost
+        collector.send(packet)
+        assert collector.lost == lost + 1 > 1
         collector.close()
 
 
@@ -456,6 +465,15 @@ def test_who_asks_for_a_trace_may_begin_to_listen_within_five_seconds():
             assert not asker.ended
         asker.attend(5.3)
         assert asker.ended == "it has hung up"
+
+
+def test_a_trace_for_which_nobody_listens_ends_five_seconds_after_its_order(child, lines):
+    with World(child) as world:
+        world.now = 500.0
+        world.begin("one", f"tcp:127.0.0.1:{free_port()}")
+        while world.order(b'{"end":"someone"}') and world.now < 2_000:
+            world.now += 0.25
+    assert (world.now >= 505, 'reason="Connection refused"' in lines[-1]) == (True, True)
 
 
 def test_a_collector_may_have_an_address_of_either_kind():
