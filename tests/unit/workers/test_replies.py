@@ -134,12 +134,14 @@ media.table = "rtpengine"
 gateways.lines.table = "registrant"
 gateways.media.table = "load_balancer"
 gateways.routes.table = "dr_gateways"
+gateways.servers.table = "dispatcher"
 """
 ROWS = """
 INSERT INTO rtpengine (socket, set_id) VALUES ('udp:192.0.2.9:2223', 5);
 INSERT INTO registrant (registrar, aor, binding_URI, forced_socket, cluster_shtag)
     VALUES ('sip:192.0.2.4', 'sip:us@x', 'sip:us@192.0.2.11', 'udp:192.0.2.11:5060', 'vip/1');
 INSERT INTO load_balancer (group_id, dst_uri, resources) VALUES (4, 'sip:192.0.2.5', 'a=3;b=2');
+INSERT INTO dispatcher (setid, destination) VALUES (4, 'sip:192.0.2.5');
 INSERT INTO dr_gateways (gwid, address) VALUES ('a', '192.0.2.1');
 INSERT INTO dr_carriers (carrierid, gwlist, attrs) VALUES ('cheap', 'a', 'c=1');
 INSERT INTO dr_carriers (carrierid, gwlist, state) VALUES ('dear', 'a', 1);

@@ -51,6 +51,7 @@ from workers.control.commands.command import (
     typed,
 )
 from workers.gateways import (
+    DISPATCHER,
     GatewaySource,
     Group,
     carrier_entry,
@@ -131,13 +132,11 @@ class GatewayCommands(StoredCommands):
         enabled = WANTED_STATES.get(state.strip().lower())
         if enabled is None:
             raise CommandError(SERVER_ERROR, "Bad state value", STATES_TOLD)
-        wanted = group.rpartition(":")[2]
-        for title, each in self._groups().items():
-            if wanted in {title, title.rpartition(":")[2]}:
-                for entry in each.members:
-                    if address in {entry.uri, entry.name}:
-                        self._want(entry, enabled)
-                        return "OK"
+        for each in self._sets_named(group):
+            for entry in each.members:
+                if address in {entry.uri, entry.name}:
+                    self._want(entry, enabled)
+                    return "OK"
         raise CommandError(NOT_FOUND, "destination not found")
 
     @command
@@ -364,6 +363,14 @@ class GatewayCommands(StoredCommands):
             switch(self._source, self._table, self._known)  # before any worker has looked
         return self._source.groups
 
+    def _sets_named(self, name: str) -> list[Group]:
+        """The set of this name, or else those of this number: first that of a dispatcher."""
+        groups, last = self._groups(), name.rpartition(":")[2]
+        if name in groups:
+            return [groups[name]]
+        alike = [each for title, each in groups.items() if title.rpartition(":")[2] == last]
+        return sorted(alike, key=lambda each: each.table != DISPATCHER)
+
     def _router(self) -> Router:
         self._groups()
         router = gateways_from(self._source, self._table).router
@@ -414,7 +421,7 @@ class GatewayCommands(StoredCommands):
             **_attrs(entry, "attr"),
         }
         if full:
-            priority = -entry.priority if group.table == "dispatcher" else entry.priority
+            priority = -entry.priority if group.table == DISPATCHER else entry.priority
             shown |= {"weight": entry.weight, "priority": priority}
             shown |= {"description": entry.description} if entry.description else {}
         return shown
