@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import resource
+import select
 import socket
 import struct
 import time
@@ -195,6 +196,7 @@ def test_no_connection_waits_for_as_long_as_tcp_would(plain: Nodes) -> None:
         assert (each.maxmsgsize, each.ipv6) == (bounds.FRAME_BYTES, 1)
     tries = dealer.connect_timeout, dealer.reconnect_ivl, dealer.reconnect_ivl_max
     assert (*tries, dealer.sndhwm) == (1_000, 100, 200, 4)
+    assert (dealer.routing_id, one._routers[DATA].backlog) == (b"1", 128)
 
 
 def test_a_node_that_was_taken_off_the_list_is_nobody(nodes: Nodes) -> None:
@@ -250,13 +252,12 @@ def test_a_node_is_not_deceived_about_its_peer(secured: Nodes) -> None:
 
 
 def test_who_is_on_nobody_s_list_is_refused_and_told_so(nodes: Nodes) -> None:
-    _, two = nodes.pair()
+    one, two = nodes.pair()
     stranger = nodes.open(3)  # with keys it has one, too
-    nodes.meet(stranger, 2)
-    closed: set[int] = set()
-    wait_for(lambda: closed.update(stranger.take_closed()) or closed, stranger, two)
+    nodes.meet(stranger, 1, 2)
+    wait_for(lambda: len(stranger._closed_to_us) == 2, stranger, one, two)
     wait_for(lambda: two.tallies["refused_connections"], two)
-    assert closed == {2}
+    assert stranger.take_closed() == {1, 2}
     assert {*two.take_refused()} == {"127.0.0.3"}
     assert (stranger.take_closed(), two.take_refused()) == (set(), []), "it is told once"
     assert not stranger.send(2, DATA, frame(1))
@@ -391,6 +392,8 @@ def test_who_waits_leaves_the_processor_to_others() -> None:
     poller.register(rung)
     assert poller.poll(0) == {rung}
     poller.unregister(rung)
+    poller.register(rung, select.EPOLLIN | select.EPOLLET)
+    assert poller.poll(0) == {rung}, "once, though nobody reads it"
     began = time.monotonic()
     assert poller.poll(20) == set()
     os.close(rung)
@@ -409,7 +412,7 @@ def test_an_address_that_is_taken_is_a_sentence(plain: Nodes) -> None:
         [],
         [b""],
         [b"id", b"", b"2.0", b"1", b"", b"127.0.0.1", b"", b"NULL"],
-        [b"id", b"", b"1.0", b"1", b"", b"127.0.0.1"],
+        [b"id", b"", b"1.0", b"1", b"", b"127.0.0.1", b""],
         [b"id", b"1.0", b"1"],
     ],
 )
@@ -442,15 +445,16 @@ def test_a_key_is_never_overwritten(tmp_path) -> None:
     public = generate(tmp_path / "key")
     with pytest.raises(SipherdError, match="key cannot be made: File exists"):
         generate(tmp_path / "key")
-    assert public_key((tmp_path / "key").read_text().strip()) == public
+    assert public_key((tmp_path / "key").read_text()[:-1]) == public
 
 
 def test_a_key_of_another_size_is_no_key() -> None:
     admission = AllowedPeers(secure=True)
     admission.set_peers({2: Endpoint("127.0.0.1", 1)}, {2: "x" * 40})
     key = z85.decode(b"x" * 40)
-    for shown in ([b"CURVE", key[1:]], [b"PLAIN", key], [b"CURVE", key, key], [b"NULL", b""]):
+    others = [b"CURVE", key[1:]], [b"CURVE", key, key], [b"CURVE", bytes(32)]
+    for shown in (*others, [b"PLAIN", key], [b"NULL", b""]):
         asked = [b"id", b"", b"1.0", b"1", b"", b"127.0.0.1", b"", *shown]
         reply, refused = admission.answer(asked)
-        assert reply[4] == b"400"
+        assert reply == [b"id", b"", b"1.0", b"1", b"400", b"not on the list", b"", b""]
         assert refused == "127.0.0.1"

@@ -27,6 +27,7 @@ from proxy.dialog.decoded import encode as encode_dialog
 from proxy.dialog.profiles import GATEWAY, MOST_PLACES, place_of
 from proxy.dialog.record import did_of
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
+from proxy.gateways.gateway import GatewayEntry
 from proxy.limits import counters as ids
 from proxy.limits.counters import EVENTS_LOST
 from proxy.script_tables.record import FOR_EVER, Record
@@ -60,7 +61,7 @@ from workers.internal_messages import InternalMessage
 from workers.settings.contents import CONTENTS, COUNTS
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
-from workers.strays import COPY
+from workers.strays import COPY, STRAY
 from workers.tables.cluster import STATUS_BYTES
 
 WALL = 1_700_000_000_000
@@ -192,6 +193,8 @@ def test_what_is_no_order_is_for_the_workers_of_other_nodes(clusterer):
     clusterer.reach(2, 3)
     clusterer.orders.receive(bytes((COPY,)) + b"SIP/2.0 200 OK")
     assert clusterer.sent(FrameKind.COPY) == [(node, b"SIP/2.0 200 OK") for node in (2, 3)]
+    clusterer.orders.receive(bytes((STRAY, 3, 0)) + b"of the second cluster")
+    assert clusterer.sent(FrameKind.STRAY) == [(3, b"of the second cluster")]
     assert clusterer.order("reload") == ""
 
 
@@ -301,6 +304,7 @@ def test_orders_hold_for_their_cluster_and_until_the_last_word(clusterer, child)
     assert clusterer.order("set_status", cluster=2, node=3, status=False) == ""
     assert clusterer.peers[-1] == {2}, "for the other cluster"
     assert clusterer.order("set_status", cluster=2, node=2, status=True) == ""
+    assert clusterer.order("set_status", cluster=1, node=2, status=True) == ""
     assert clusterer.order("remove_node", cluster=1, node=2) == ""
     assert clusterer.nodes == {1: set(), 2: {2}}
     for status in (False, True):
@@ -313,7 +317,7 @@ def test_orders_hold_for_their_cluster_and_until_the_last_word(clusterer, child)
     assert successor.nodes == clusterer.nodes
     successor.orders.read_anew()
     left = [name for name, _ in successor.topology.memory.standing]
-    assert left == [*["set_status"] * 3, "set_cap_status"]
+    assert left == [*["set_status"] * 4, "set_cap_status"]
     assert Clusterer(child).nodes == {1: {2}, 2: {2}}, "who was removed stays back"
     child.tables.cluster.set_incarnation(0)
     assert Clusterer(child).nodes == {1: {2}, 2: {2, 3}}, "another server"
@@ -430,6 +434,7 @@ def test_a_file_that_cannot_be_written_is_told_once(child, lines):
 
 def test_who_is_synced_is_so_after_a_restart(clusterer, child):
     clusterer.topology.clusters[1].comparison.declare("an operator said so")
+    clusterer.topology.clusters[1].links[2].following.state = LinkState.CATCHING_UP
     ClusterReport(clusterer.topology, {}).tick(0, WALL)
     assert saved_state.recall(child, WALL).synced == [1]
     clusterer.topology.clusters[1].comparison.baseline = False
@@ -463,6 +468,8 @@ def test_a_file_that_could_not_be_written_is_tried_again(clusterer):
         report.tick(now, WALL)
         failures.append(memory.failure != "")
     assert failures == [True, False]
+    good.unlink(), report.tick(9 * saved_state.AGAIN_MS, WALL)
+    assert not good.exists(), "but none that was"
 
 
 @pytest.mark.parametrize("is_same", [True, False])
@@ -492,6 +499,9 @@ def test_nor_is_a_node_synced_that_has_lost_one_table_of_its_policy(child, tmp_p
     assert len(memory.tables) == 3, "of phones, gateways and notes: others may come and go"
     settings = Clusterer(child).topology.clusters[1].settings
     assert (settings.tables, settings.later) == ((LOCATION, DESTINATIONS), (SCRIPTS,)), "for 0.1.0"
+    cluster = child.config.cluster.model_copy(update={"contents": ("location",)})
+    child.config = child.config.model_copy(update={"cluster": cluster})
+    assert saved_state.tables_of(child) == [child.tables.location.seed], "those that are shared"
 
 
 def test_who_does_not_know_the_nodes_yet_does_not_forget_what_is_synced(clusterer):
@@ -509,6 +519,9 @@ def test_the_places_on_gateways_are_divided_in_one_cluster(child):
     topology = Clusterer(child).topology
     assert [topology.clusters[each].replication.has_places for each in (1, 2)] == [True, False]
     assert [topology.kinds(each) for each in (1, 2)] == [[PROFILE, PIPE], [PIPE]]
+    ClusterReport(topology, {}).tick(0, WALL)
+    shown = orjson.loads(child.tables.cluster_status.read())["clusters"][0]["capabilities"]
+    assert [each["name"] for each in shown["Capabilities"][-2:]] == [COUNTS[PROFILE], COUNTS[PIPE]]
 
 
 def test_the_first_gateway_can_be_resized_and_want_places_like_any(child):
@@ -538,6 +551,17 @@ def test_a_gateway_that_is_gone_or_unlimited_keeps_no_call_out(child, monkeypatc
     }
 
 
+def test_the_limits_of_all_gateways_are_those_of_the_last_reload(child):
+    places, found = GatewayPlaces(child, ProfileTable.create(None, 16, 16)), []
+    north, both = GatewayEntry("north", "sip:192.0.2.8", calls=30), "pstn=4;transcoding=2"
+    apart = GatewayEntry("lb", "sip:192.0.2.9", resource=both)
+    for members in ([north, apart], [north]):
+        groups = {"carriers": SimpleNamespace(members=members)}
+        places._source = SimpleNamespace(look=lambda sets: True, groups=groups)
+        found.append({name: each.limit for name, each in places.trunks(frozenset()).items()})
+    assert found == [{b"north": 30, **apart.counted_apart}, {b"north": 30}]
+
+
 @pytest.mark.parametrize("is_full", [True, False])
 def test_a_call_that_cannot_be_given_its_place_now_gets_it_later(is_full):
     members, north = ProfileTable.create(None, 16, 2), frozenset({b"north"})
@@ -559,6 +583,9 @@ def test_a_call_that_cannot_be_given_its_place_now_gets_it_later(is_full):
     ):
         assert survey.tick(north, frozenset(), now)
         placed.append(members.size(place, 1))
+        assert {row[3] for row in members.rows(0, 99)[0]} == {7}, (
+            "by which the sweep finds the call"
+        )
         then()
     assert placed == [0, 1, 0], "and then nobody looks any more"
 
@@ -755,6 +782,9 @@ def test_all_tables_of_policies_are_compared(child, tmp_path):
     assert [store.fetch(SCRIPTS, key) for key in keys] == [theirs, None]
     scanned = [key for found in in_parts(store.scan, 1_000) for _, key, _ in found]
     assert scanned == [b"b\0key", b"c\0key"]
+    for hidden, shown in (({SCRIPTS}, (LOCATION,)), (set(), (LOCATION, SCRIPTS))):
+        store.hide(hidden)  # while a node of an earlier version is in reach
+        assert store.tables == shown
     telling = ChangeEncoder(Digests(), store.forms, set())
     telling.begin(0)
     for key in (*keys, wanted[0]):

@@ -532,6 +532,14 @@ def test_a_change_that_one_cluster_has_not_read_waits_for_the_next_look_alone(pa
     assert waits == [(0, 990), (1, 1_001)]
 
 
+def test_the_frames_of_all_clusters_leave(paced, world):
+    world.send = lambda node, channel, data: paced.did.append(decode(data).cluster)
+    for cluster in paced.clusters:
+        cluster.leave()
+    paced.turn()
+    assert paced.did == [CLUSTER, 2]
+
+
 def test_it_does_not_sleep_on_a_full_mailbox(paced):
     for _ in range(module.MESSAGES + 1):
         paced.process.mailbox.put(b"\xfe of a later version")

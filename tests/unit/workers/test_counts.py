@@ -175,8 +175,10 @@ def test_the_size_of_a_profile_is_the_sum_over_the_nodes():
     three.call(21)
     three.call(22, key=place_of(b"north"))  # a place is this node's own affair
     one.call(31, key=b"all\0"), one.call(32, key=GATEWAY + b"\0north")
+    one.call(33, key=b"trunk\0any\0value")
     sites.run(1_000)
     assert sites.sizes() == [5, 5, 5]
+    assert sites.sizes(b"trunk\0any\0value") == [1, 1, 1]
     assert sites.sizes(b"all\0") == sites.sizes(GATEWAY + b"\0north") == [1, 1, 1]
     assert sites.trio.clusters[3].counts.own == {(PROFILE, KEY): 1}
 
@@ -360,6 +362,14 @@ def test_of_a_pair_the_node_with_the_tags_tells_the_calls(pair_and_site):
         sites.run(1_000)
         assert sites.sizes() == [5, 5, 5]
         assert sites.trio.clusters[active.number].counts.own == {(PROFILE, KEY): 4}
+    last = one.call(21, key=b"all\0")
+    one.passing(SBT, 10, 1)  # the cluster has no "limits"
+    sites.run(200)
+    one.hang_up(last, b"all\0")  # just as the tags go
+    for tag in (b"vip", b"other"):
+        one.page.set_tag(tag, 2, active=False)
+    sites.run(200)
+    assert sites.trio.clusters[1].counts.own == {}
 
 
 def test_with_a_tag_on_each_node_both_tell_their_own(pair_and_site, monkeypatch):
@@ -449,14 +459,17 @@ def test_nodes_at_once_let_pass_the_limit_and_what_is_on_its_way():
     assert limit <= worst <= limit + unknown
 
 
-def test_a_pipe_that_is_new_here_knows_within_a_turn_what_others_let_pass():
+@pytest.mark.parametrize("is_new", [True, False])
+def test_a_pipe_knows_within_a_turn_what_all_others_let_pass(is_new):
     sites = Sites(3)
     one, two, three = sites.nodes
+    if not is_new:
+        two.passing(SBT, 10, 1), sites.run(200)
     assert (one.passing(SBT, 10, 5), three.passing(SBT, 10, 3)) == (5, 3)
     sites.run(3_000)
-    assert two.pipes.count == 0
-    assert two.passing(SBT, 10, 1) == 1
-    sites.run(200)
+    if is_new:
+        assert (two.pipes.count, two.passing(SBT, 10, 1)) == (0, 1)
+        sites.run(200)
     assert two.passing(SBT, 10, 10) == 1
 
 

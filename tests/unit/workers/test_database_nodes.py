@@ -81,10 +81,13 @@ def test_a_node_joins_and_leaves_by_its_row_alone(table):
     assert table.hold(row(1), row(2, state=0), row(3)) == [1, 3]
     assert table.hold(row(1), [*row(3, state=2)[:9], b"B\xfcro"]) == [1, 3]
     assert table.said == []
-    assert table.hold(row(0), row(3)) == [3]
+    table.topology.clusters = [1, 5]
+    assert table.hold(row(0), row(3), [*row(4), b"more"]) == [3]
     assert table.said == [
         ("node not usable", {"reason": "row 0: has cluster_id 1 and node_id 0"}),
+        ("node not usable", {"reason": "row 4: has other columns than the table clusterer"}),
         ("this node is not in the table", {"cluster": 1, "node": 1}),
+        ("this node is not in the table", {"cluster": 5, "node": 1}),
     ]
 
 
@@ -109,10 +112,11 @@ def test_an_answer_of_before_an_order_is_none_to_it(table):
     ((*_, number, _),) = map(decode_question, table.questions.take(9))
     table.nodes.reload(7)
     part = encode_part(Part(number, Status.ANSWERED, False, [row(1)]))
-    table.nodes.receive(bytes((InternalMessage.ANSWER,)) + part)
+    assert table.nodes.receive(bytes((InternalMessage.ANSWER,)) + part)
     assert table.answers == []
+    table.nodes.reload(8)
     assert table.hold(row(1), row(2)) == [1, 2]
-    assert table.answers == [(7, "")]
+    assert table.answers == [(7, ""), (8, "")]
 
 
 def test_nodes_are_taken_when_all_parts_of_an_answer_are_there(table):
@@ -186,9 +190,9 @@ def test_every_column_of_a_row_counts():
     assert nulls == [other._replace(enabled=False, priority=0)]
     largest = from_rows([["6", "65535", "65535", *empty[3:5], "1000", *empty[6:]]])[0]
     assert [each[:2] for each in largest] == [(65_535, 65_535)]
-    config: Any = SimpleNamespace(cluster=SimpleNamespace(silence_ms=900))
+    config: Any = SimpleNamespace(cluster=SimpleNamespace(silence_ms=1_000))
     waits = [silence_ms(config, each) for each in (node, other, node._replace(db_id=NOT_STORED))]
-    assert waits == [1_800, 900, 900]
+    assert waits == [2_000, 1_000, 1_000]
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from proxy.shm.table_ids import DIALOGS, LOCATION, READER_NOTIFIER, SCRIPTS
 from proxy.sip.message import parse
 from proxy.sip.scanner import hash_call_id
 from proxy.subscriptions.notice import Notice
-from proxy.subscriptions.subscriptions import EVENT, TAG, WATCHED, WATCHER, name_of
+from proxy.subscriptions.subscriptions import ACCOUNT, EVENT, TAG, WATCHED, WATCHER, name_of
 from proxy.versions.hlc import HybridClock
 from tests.unit.dialog.calling import invite, response
 from workers.child import Child
@@ -51,18 +51,18 @@ class Office:
         self.lamps = Lamps(self.child, subscriptions, tables.dialogs)
         self.subscriptions = subscriptions
 
-    def watch(self, event: bytes = b"dialog") -> None:
+    def watch(self, event: bytes = b"dialog", whom: bytes = BOB, who: bytes = b"104") -> None:
         watcher = Binding(b"sip:104@192.0.2.4", b"watching", 1)
         watcher.instance, watcher.origin = name_of(b"watching", b"t"), 7
         watcher.modified = self.wall_ms // 1_000
         watcher.expires = watcher.modified + 600
-        told = {WATCHER: b"sip:104@x", EVENT: event, WATCHED: b"sip:bob@example.com", TAG: b"u"}
-        watcher.later = told
-        assert self.subscriptions.put(BOB, watcher, self.wall_ms)
+        told = {WATCHER: b"sip:%b@x" % who, EVENT: event, WATCHED: b"sip:" + whom, TAG: b"u"}
+        watcher.later = {**told, ACCOUNT: who + b"@x"}
+        assert self.subscriptions.put(whom, watcher, self.wall_ms)
 
-    def ring(self, whom: bytes = BOB) -> None:
+    def ring(self, whom: bytes = BOB, number: int = 1) -> None:
         self.tracker.store.set_time(self.wall_ms)
-        self.call = self.tracker.create(parse(invite().data.replace(BOB, whom)), b"s:1")
+        self.call = self.tracker.create(parse(invite(number).data.replace(BOB, whom)), b"s:1")
         self.call.answered(response(200), b"s:2", b"192.0.2.2:5060")
 
     def told(self, seconds: float = 2.0) -> dict[int, list[bytes]]:
@@ -117,6 +117,23 @@ def test_who_registers_is_there(office):
     assert b"open" in office.shown()[-1]
 
 
+@pytest.mark.parametrize(("event", "word"), [(b"dialog", b"confirmed"), (b"presence", b"open")])
+def test_all_that_happens_in_one_turn_is_told(office, event, word):
+    users = b"carol@example.com", b"dave@example.com"
+    office.watch(), office.shown()
+    for user in users:
+        office.watch(event, user)
+    assert [word in each for each in office.shown()] == [False, False]
+    phone = Binding(b"sip:phone@192.0.2.2", b"c", 1)
+    phone.expires = office.wall_ms // 1_000 + 600
+    for number, user in enumerate(users):
+        if event == b"dialog":
+            office.ring(user, number)
+        else:
+            assert commit_bindings(office.child.tables.location, user, 0, [phone])
+    assert [word in each for each in office.shown()] == [True, True]
+
+
 def test_what_a_dead_process_may_not_have_told_is_told_again(office):
     office.watch(), office.ring(), office.shown()
     office.child.tables.slots.release(3)
@@ -127,9 +144,11 @@ def test_what_a_dead_process_may_not_have_told_is_told_again(office):
     assert InternalMessage.NOTIFY not in office.told(61), "that has arrived long ago"
 
 
-def test_a_new_worker_hears_who_has_too_many_lamps(office):
-    office.watch()
-    assert office.told()[InternalMessage.GREEDY]
+def test_a_new_worker_hears_who_has_too_many_lamps(office, monkeypatch):
+    monkeypatch.setattr("proxy.limits.bounds.WATCHED", 1)
+    office.watch(), office.watch(whom=b"carol@example.com", who=b"105")
+    names = office.told()[InternalMessage.GREEDY][-1]
+    assert (b"104" in names, b"105" in names) == (True, True)
     assert InternalMessage.GREEDY not in office.told()
     office.child.tables.slots.claim(4, 4_243, "udp worker 2", 1_001)
     assert office.told()[InternalMessage.GREEDY]

@@ -6,6 +6,7 @@ import asyncio
 import gzip
 import json
 import os
+import time
 from collections.abc import Awaitable, Callable
 from select import select
 from struct import unpack_from
@@ -94,12 +95,14 @@ def play(child: Any) -> Play:
 
 def test_pushes_and_look_ups_have_room_of_their_own(play):
     async def ask(asker: Asker, url: str) -> None:
+        began = time.monotonic()
         for number in range(1, 5):
             asker.begin(HttpQuestion(number, 1, 40, f"{url}0"))
             asker.begin(HttpQuestion(10 + number, 1, 40, PUSH_URL, "", PUSH))
         assert (len(asker.tasks), len(asker.pushes)) == (2, 3)
         await asyncio.gather(*asker.tasks, *asker.pushes)
         assert not asker.tasks | asker.pushes, "there is room again"
+        assert time.monotonic() - began > 0.039, "each has had its time"
 
     told = play(ask)
     assert told[:3] == [(3, 0, TOO_MANY), (4, 0, TOO_MANY), (14, 0, TOO_MANY)]
@@ -143,6 +146,7 @@ def test_it_lives_unpacks_nothing_and_ends_without_waiting_for_a_web_server(play
         while len(beats) < 2 or asker.tasks:
             await asyncio.sleep(0)
         assert asker.session.connector.limit == 2 + 3, "no look-up waits for a push"
+        assert asyncio.get_running_loop().get_exception_handler() == asker.child.log.callback_failed
         asker.session.cookie_jar.update_cookies({"session": "of another call"})
         assert not len(asker.session.cookie_jar)
         assert asyncio.get_running_loop().remove_reader(asker.mailbox.eventfd), "workers wake it"
@@ -195,6 +199,7 @@ def test_what_a_worker_hears_of_a_question(play, lines):
 
     assert [said[1:] for said in play(ask)] == [*questions.values(), (0, UNREACHABLE)]
     assert sum("look-up failed" in line for line in lines) == 2
+    assert "http:" not in "".join(lines), "a URL may hold a password"
     assert "look-up failed host=127.0.0.1 error=ValueError" in lines[-1]
 
 
@@ -229,7 +234,9 @@ def test_each_service_that_fails_is_named_once_a_minute(play, lines):
             push = json.dumps({"provider": provider}).encode()
             asker.answer(HttpQuestion(1, 1, 1, PUSH_URL, "", push), status, ANSWERED)
             told.append(sum("push failed" in line for line in lines))
+        asker.answer(HttpQuestion(1, 1, 1, PUSH_URL, "", b'{"provider":"own"}'), 0, TOO_LATE)
 
     play(ask)
     assert told == [0, 0, 0, 1, 1, 2, 3]
+    assert 'push failed service=own code=0 reason="no answer in time"' in lines[-1]
     assert any("push failed service=apns code=300 reason=" in line for line in lines)

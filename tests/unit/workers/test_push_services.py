@@ -89,6 +89,13 @@ def pem(key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey) -> str:
 Ask = Callable[[PushServices, FakeService], Awaitable[None]]
 
 
+@pytest.fixture(autouse=True)
+def no_authorities(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """None is needed here. This client takes an empty folder of them, but no empty file."""
+    monkeypatch.delenv("SSL_CERT_FILE", raising=False)
+    monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
+
+
 @pytest.fixture(scope="module")
 def keys() -> tuple[ec.EllipticCurvePrivateKey, rsa.RSAPrivateKey]:
     return ec.generate_private_key(ec.SECP256R1()), rsa.generate_private_key(65_537, 2_048)
@@ -148,12 +155,12 @@ def test_what_apple_is_not_told(child, play):
         asker.services = services
         assert await asker.push(HttpQuestion(1, 1, 9, PUSH_URL, "", text.encode()), None) == 405
         assert fake.asked == []
-        unknown = {**APPLE, "param": "TEAM123456.org.example.phone", "caller": "", "name": ""}
+        unknown = {**APPLE, "param": "TEAM123456.org.example.myvoip", "caller": "", "name": ""}
         assert await services.send(unknown) == 200
         head, body = fake.asked.pop()
         assert head["apns-push-type"] == "alert"
-        alert = json.loads(body)["aps"]["alert"]
-        assert alert == {"loc-key": "IC_MSG", "loc-args": ["Anonymous"]}
+        alert = {"loc-key": "IC_MSG", "loc-args": ["Anonymous"]}
+        assert json.loads(body)["aps"] == {"alert": alert, "sound": "default"}
         text = {**unknown, "event": "message", "caller": "sip:alice@example.com"}
         assert await services.send(text) == 200
         alert = json.loads(fake.asked[0][1])["aps"]["alert"]
@@ -235,6 +242,8 @@ def test_a_login_lives_as_long_as_apple_wants_it():
         login.token, login.made_at = "old", time.time() - 60 * minutes
         assert (asyncio.run(login.get()) != "old") == is_new
     assert login.pause_s == 0, "none was refused"
+    login.token, login.made_at = "new", time.time() - 60
+    assert asyncio.run(login.get(refused="old")) == "new", "a late refusal of the one before"
 
 
 def test_the_team_may_stand_in_the_settings(tmp_path, keys):
@@ -261,6 +270,7 @@ def test_one_key_is_enough_to_tell_its_service(child, tmp_path, setting, name, t
     assert asyncio.run(asker.serve()) == 0
     assert asker.services is not None
     assert [each for each in HOSTS if asker.services.reaches(each)] == told
+    assert asker.services.client.is_closed
     os.close(child.stop_fd), os.close(child.parent_fd)
 
 
@@ -342,6 +352,9 @@ def test_a_call_by_google(play, keys):
         message = json.loads(body)["message"]
         assert message["token"] == "00fc13ad"
         assert message["data"] == {"event": "call", **SHOWN}
+        await services.send({"provider": "fcm", "prid": "a", "event": "cancel", "call_id": "c1"})
+        data = json.loads(fake.asked[-1][1])["message"]["data"]  # Google takes nothing but texts
+        assert data == {"event": "cancel", "call-id": "c1", "from-uri": "", "display-name": ""}
         services.apple_key = ""
         assert [services.reaches(each) for each in ("fcm", "apns")] == [True, False]
 

@@ -19,6 +19,7 @@ from workers.child import Child
 from workers.clusterer import tag_watch as module
 from workers.clusterer.tag_watch import TagWatch, decide, is_heir
 from workers.logs import Log
+from workers.settings.cluster import MemberSettings
 from workers.settings.sections import Config
 
 VIP = ipaddress.ip_address("192.0.2.10")
@@ -131,6 +132,7 @@ def test_an_address_that_comes_and_leaves(trio, log, lines, kernel):
     assert trio.clusters[ME].tags.get("vip").holder == 0
     told = [line.partition("address ")[2].strip() for line in lines]
     assert told == [f"{what} address={VIP} tag=vip" for what in ("came", "left")]
+    assert [line.split()[1] for line in lines] == ["notice", "warning"]
 
 
 def test_an_address_on_two_nodes_is_told_once(trio, log, lines, kernel):
@@ -218,6 +220,24 @@ def test_a_node_that_stops_hands_its_tags_over(says_so, address, takes_part, log
         is_left and takes_part,
         is_left and not takes_part,  # node 2 was taken out for work
     )
+
+
+def test_each_tag_of_each_cluster_is_seen_to(log, kernel):
+    names = ("idle", "kept", "near", "vip")
+    second = Trio(tags=names)
+    node = Node(ME, second, log)
+    node.page = ClusterPage.create(None, ME, names, (1, 2))
+    node.page.set_tag(b"kept", WALL << 16 | ME, True)  # by the clusterer before
+    further = MemberSettings.model_validate({"id": 2, "tags": {"near": {"address": str(VIP)}}})
+    settings = node.config.cluster.model_copy(update={"further": (further,)})
+    node.config = node.config.model_copy(update={"cluster": settings})
+    node.start({1: Trio(tags=()).clusters[ME], 2: second.clusters[ME]})
+    kernel.here.add(VIP), node.tick()
+    second.clusters[OTHER].activate("vip", 0, WALL)
+    second.run(1_000, 50), second.leave(OTHER)
+    assert not node.watch.are_settled
+    node.tick()
+    assert [name for name in names if node.page.acts(name.encode())] == ["kept", "near", "vip"]
 
 
 def test_a_node_that_cannot_hear_us_is_not_left_to_inherit():
@@ -315,6 +335,8 @@ def test_the_page_says_what_is_old_and_whether_we_are_synced(trio, log):
     node.tick()
     assert node.page.is_synced(1)
     assert node.page.settled() >> 16 > wall - 60_000
+    cluster.compare_now(trio.now), node.tick()
+    assert not node.page.is_synced(1)
     trio.boot(ME)
     node.clusters[1] = trio.clusters[ME]
     node.tick()
@@ -339,6 +361,10 @@ def test_of_two_clusters_the_one_that_needs_more_says_what_is_old(is_first, trio
     assert old.settled_before() > new.settled_before()
     assert node.page.horizon() == (ME, wanted[1].grace_s, wanted[1].before)
     assert node.page.settled() == new.settled_before()
+    node.location.units, node.location.count = 251 * layout.NOBODY, 251
+    trio.now += 1_000
+    node.tick()
+    assert (old.crowded, new.crowded) == (True, True)
 
 
 def test_a_crowded_table_lets_removals_go_when_every_node_has_them(trio, log):
@@ -361,6 +387,7 @@ def test_calls_are_named_as_every_node_in_reach_knows_them(log):
     trio = Trio(3)
     trio.run(1_000)
     node = Node(ME, trio, log)
+    node.start({2: Trio(tags=()).clusters[ME], 1: trio.clusters[ME]})
     link, trio.clusters[ME].links[3].knows_dids = trio.clusters[ME].links[OTHER], True
     sizes = []
     for link.knows_dids, link.next_hop in ((True, OTHER), (False, OTHER), (False, 0)):

@@ -117,6 +117,16 @@ def test_nor_do_many_in_a_row(child, outbox, receiver, send):
     assert counted(child, WEBHOOK_DROPPED) == 15, "the last waits for proof that others are taken"
 
 
+@pytest.mark.parametrize(("events", "halves", "others"), [(5, [5, 2], 4), (12, [12, 6, 3], 10)])
+def test_a_refused_batch_is_halved_and_then_nine_more_and_the_newest_are_tried(
+    outbox, receiver, send, events, halves, others
+):
+    add(outbox, range(events))
+    receiver.answer = lambda _: 400
+    send(len(halves) + 1)
+    assert [count for _, _, count in receiver.asked] == halves + [1] * (1 + others)
+
+
 def test_a_redirection_is_no_proof_that_others_are_taken(child, outbox, receiver, send):
     add(outbox, range(1, 3))
     receiver.answer = lambda events: 400 if events[0]["number"] == 1 else 307
@@ -170,7 +180,7 @@ def until_it_rests(sender: Webhook, monkeypatch: pytest.MonkeyPatch) -> Awaitabl
 
 
 @pytest.mark.parametrize("accepts", [False, True])
-def test_who_is_away_or_silent_is_left_alone(child, outbox, monkeypatch, accepts):
+def test_who_is_away_or_silent_is_left_alone(child, outbox, monkeypatch, lines, accepts):
     monkeypatch.setattr(webhook, "ANSWER_S", 0.02)
     monkeypatch.setattr(webhook, "SHORTEST_S", 60.0)
     add(outbox, range(1, 3))
@@ -182,6 +192,7 @@ def test_who_is_away_or_silent_is_left_alone(child, outbox, monkeypatch, accepts
         child.config = child.config.model_copy(update={"webhook": settings})
         asyncio.run(until_it_rests(Webhook(child), monkeypatch))
     assert counted(child, WEBHOOK_FAILURES) == 1
+    assert 'webhook fails code="no answer"' in lines[-1]
 
 
 def test_batch_follows_batch_each_signed_as_the_manual_says(child, outbox, monkeypatch):
@@ -252,6 +263,7 @@ def test_the_same_events_have_the_same_id_whenever_they_are_sent():
     first, again = (headers_of(b"{}", "", now) for now in (1, 2))
     assert again == {**first, "webhook-timestamp": "2"}
     assert headers_of(b"[]", "", 1)["webhook-id"] != first["webhook-id"]
+    assert len(first["webhook-id"]) == len("msg_") + 32, "or a receiver drops others as known"
 
 
 def test_a_file_that_was_made_anew_is_taken_up(child, outbox):
