@@ -43,7 +43,8 @@ Then: sipherd check -c {folder}/sipherd.toml
 
 
 def test_what_an_included_file_hides_stays_hidden_and_can_be_worked_on(tmp_path, capsys):
-    (tmp_path / "local.cfg").touch(0o400)
+    (tmp_path / "local.cfg").touch(0o404)
+    (tmp_path / "x.cfg").touch(0o640)
     (tmp_path / "x.cfg").write_text('include_file "local.cfg"\n' + ROUTE.format("t_relay();"))
     command.run(tmp_path / "x.cfg", tmp_path / "new", [])
     assert (tmp_path / "new/sipherd.toml").stat().st_mode & 0o777 == 0o600
