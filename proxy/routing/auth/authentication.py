@@ -129,14 +129,21 @@ class Authentication:
     def given(
         self, request: ServerRequest, header: int, realm: bytes, uri: Uri
     ) -> Credentials | None:
-        """The credentials of a request, under its realm or the one that version 0.1.0 had for it.
-
-        Who had registered at an address of ours has hashes for that, as if it were a domain.
-        """
+        """The credentials of a request, under its realm or the one that version 0.1.0 had."""
         found = self.credentials(request, header, realm)
-        if found is None and uri.host != realm and not self.rules.realm:
+        if found is None and uri.host != realm and self.was_realm(request, uri, realm):
             found = self.credentials(request, header, uri.host)
         return found
+
+    def was_realm(self, request: ServerRequest, uri: Uri, realm: bytes) -> bool:
+        """Whether a host of ours stands for `realm`, and was a realm itself in version 0.1.0.
+
+        Who had registered at an address of ours has hashes for that, as if it were a domain. No
+        other host will do: a user is at home in the realm that they have signed for.
+        """
+        if self.rules.realm or uri.host not in request.worker.identity.domains.homes:
+            return False
+        return self.realm_of(request, uri) == realm
 
     def realm_about(self, request: ServerRequest, www: bool) -> bytes:
         """The realm of the To (as a registrar) or From address."""
@@ -210,8 +217,7 @@ class Authentication:
             self.challenge(request, www, given.realm, True, given.algorithm)
             return
         uri = address_asked(request, www)
-        former = uri.host in request.worker.identity.domains.homes and not self.rules.realm
-        again = former and given.realm == realm != uri.host
+        again = given.realm == realm != uri.host and self.was_realm(request, uri, realm)
         self.challenge(request, www, uri.host if again else realm, again)
 
     # -- the steps of a decision ----------------------------------------------------------------

@@ -351,6 +351,29 @@ def test_names_in_uri_are_of_the_users_own_domain(tmp_path):
     assert seen == [None] * 3
 
 
+@pytest.mark.parametrize(
+    ("named", "host"),
+    [(b"example.com", b"example.net"), (b"example.com", b"bank.example"), (None, b"bank.example")],
+)
+def test_a_phone_does_not_choose_its_realm(tmp_path, named, host):
+    """It would be at home wherever it says, and a plain password fits every realm."""
+
+    async def policy(request: Request) -> None:
+        if await request.authorize(realm=named):
+            request.reply(200)
+
+    domains = (b"example.com", b"example.net")
+    here = GuardedWorld(tmp_path, policy=policy, domains=domains, use_domain=bool(named))
+    alice, sender = Phone(here, b"alice", b"wonderland"), b"sip:alice@" + host
+    given = alice.asked(b"MESSAGE", sender=sender)[0]
+    line = alice.answering(given._replace(realm=host), b"MESSAGE")
+    again = challenges(alice.send(b"MESSAGE", line, sender=sender)[0])
+    assert {(each.realm, each.stale) for each in again} == {(b"example.com", False)}
+    guess = Phone(here, b"alice", b"guess").answering(again[-1], b"MESSAGE")
+    again = challenges(alice.send(b"MESSAGE", guess, sender=sender)[0])
+    assert {(each.realm, each.stale) for each in again} == {(b"example.com", False)}
+
+
 def test_invented_subdomains_do_not_fill_the_cache(tmp_path):
     here = GuardedWorld(tmp_path, use_domain=False, algorithms=(MD5,))
     for domains in (here.worker.identity.domains, here.rules.domains):
