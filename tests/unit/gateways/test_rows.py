@@ -50,6 +50,7 @@ LISTENERS = {
         Endpoint("2001:db8::1", 5060),
     ],
     "tls": [Endpoint("192.0.2.1", 5061)],
+    "tcp": [Endpoint("192.0.2.1", 5060)],
 }
 
 
@@ -74,9 +75,12 @@ def test_a_dispatcher_row_of_kamailio() -> None:
     entry = one("dispatcher", KAMAILIO)
     assert entry[:6] == ("media1", "sip:192.0.2.61", True, 50, -12, 30)
     assert entry.socket == "192.0.2.1:5060"
-    attrs = "weight=50;rweight=20;cc=1;duid=a=b"
+    attrs = "weight=50;rweight=20;cc=1;duid=A=b"
     entry = one("dispatcher", {**KAMAILIO, "attrs": attrs})
-    assert (entry.weight, entry.name) == (20, "a=b")
+    assert (entry.weight, entry.name, entry.attrs) == (20, "A=b", attrs)
+    for attrs, weight in (("duid=", 1), ("weight=0", 0)):
+        entry = one("dispatcher", {**KAMAILIO, "id": 18, "attrs": attrs})
+        assert (entry.name, entry.weight) == ("ds18", weight)
     assert [one("dispatcher", {**KAMAILIO, "flags": flags}).enabled for flags in (1, 4, 8)] == [
         False,
         False,
@@ -150,13 +154,20 @@ def test_what_a_row_leaves_out_is_what_it_is_in_opensips(
 
 def test_what_can_be_meant_in_one_way_only_is_taken() -> None:
     assert one("dr_gateways", {**GATEWAY, "address": "<sip:192.0.2.70>"}).uri == "sip:192.0.2.70"
-    row = {**GATEWAY, "gwid": "x" * GATEWAY_NAME_BYTES, "pri_prefix": 0, "strip": " +2 "}
+    row = {**GATEWAY, "gwid": "X" * GATEWAY_NAME_BYTES, "pri_prefix": 0, "strip": " +2 "}
     entry = one("dr_gateways", row)
     assert (entry.name, entry.prefix, entry.strip) == (row["gwid"], "0", 2)
-    carrier = {"id": 1, "carrierid": " c1 ", "gwlist": "gw1 = 3; gw2", "sort_alg": "weight"}
+    carrier = {"id": 1, "carrierid": " c1 ", "gwlist": "gw1 = 3; gw2; gw1=0", "sort_alg": "weight"}
     rows = [carrier | {"attrs": "x", "state": 2, "flags": 4}, carrier | {"carrierid": "c\x07"}]
     found = Reader().carriers(rows, {"gw1", "gw2"})
-    assert found == {"c1": (True, False, "W", [("gw1", 3), ("gw2", 1)], "x")}
+    assert found == {"c1": (True, False, "W", [("gw1", 3), ("gw2", 1), ("gw1", 0)], "x")}
+    reader = Reader()
+    assert reader.carriers([carrier | {"gwlist": None}], set())["c1"].listed == []
+    users = [{"id": 4, "username": "Bob", "groupid": 0}, {"id": 5, "groupid": None}]
+    assert reader.users(users) == {"Bob": 0}
+    assert reader.mistakes == [("dr_groups", 5, "groupid names no group")]
+    sets = reader.groups("dispatcher", [OPENSIPS | {"id": at, "setid": at % 2} for at in (1, 2, 3)])
+    assert {at: [each.number for each in sets[at]] for at in sets} == {0: [2], 1: [1, 3]}
 
 
 def test_a_gateway_that_opensips_was_asking_is_not_switched_off() -> None:
@@ -166,9 +177,9 @@ def test_a_gateway_that_opensips_was_asking_is_not_switched_off() -> None:
 
 
 def test_a_load_balancer_row_carries_what_its_scarcest_resource_does() -> None:
-    said = {"resource": "transc= 100; ;pstn=30;conf=32;", "number": 3, "probing": ASKED_ALWAYS}
-    row = {"id": 3, "group_id": 2, "dst_uri": "sip:192.0.2.5", "resources": said["resource"]}
-    assert one("load_balancer", row) == GatewayEntry("lb3", "sip:192.0.2.5", calls=30, **said)
+    said = {"resource": "transc= 100; ;conf=32;pstn=30;", "number": 13, "probing": ASKED_ALWAYS}
+    row = {"id": 13, "group_id": 2, "dst_uri": "sip:192.0.2.5", "resources": said["resource"]}
+    assert one("load_balancer", row) == GatewayEntry("lb13", "sip:192.0.2.5", calls=30, **said)
 
 
 @pytest.mark.parametrize(
@@ -177,6 +188,9 @@ def test_a_load_balancer_row_carries_what_its_scarcest_resource_does() -> None:
         ("dispatcher", {**OPENSIPS, "destination": "sip:a b"}, "destination 'sip:a b' is no SIP"),
         ("dispatcher", {**OPENSIPS, "weight": "fs://x"}, "FreeSWITCH"),
         ("dispatcher", {**OPENSIPS, "weight": "many"}, "many"),
+        ("dispatcher", {**OPENSIPS, "weight": "1.05"}, "weight '1.05'"),
+        ("dispatcher", {**KAMAILIO, "id": 7, "attrs": "duid=a\x07"}, "no name"),
+        ("load_balancer", {"id": 7, "dst_uri": "sip:a b", "resources": "a=1"}, "dst_uri 'sip:a b'"),
         ("load_balancer", {"id": 7, "dst_uri": "sip:a", "resources": "a=fs://b"}, "FreeSWITCH"),
         ("load_balancer", {"id": 7, "dst_uri": "sip:a", "resources": "pstn"}, "pstn"),
         ("load_balancer", {"id": 7, "dst_uri": "sip:a", "resources": ""}, "name no capacity"),
@@ -198,7 +212,7 @@ def test_a_load_balancer_row_carries_what_its_scarcest_resource_does() -> None:
 )
 def test_a_mistake_names_its_row_and_the_rest_holds(table: str, row: Any, reason: str) -> None:
     reader = Reader(LISTENERS)
-    good = {"dispatcher": KAMAILIO, "load_balancer": {**row, "id": 1, "resources": "a=1"}}
+    good = {"dispatcher": KAMAILIO, "load_balancer": {"id": 1, "dst_uri": "a", "resources": "a=1"}}
     found = reader.groups(table, [good.get(table, GATEWAY), row])
     assert sum(map(len, found.values())) == 1
     (mistake,) = reader.mistakes
@@ -224,6 +238,7 @@ def test_a_gateway_that_another_node_calls_by_its_own_socket_is_called_by_ours()
         ("udp:192.0.2.2", "192.0.2.2:5070"),  # the only one there
         ("udp:[2001:db8::1]", "[2001:db8::1]:5060"),
         ("tls:192.0.2.1", "192.0.2.1:5061;transport=tls"),
+        ("tcp:192.0.2.1", "192.0.2.1:5060;transport=tcp"),
         ("", ""),
     ],
 )
@@ -264,7 +279,7 @@ def test_each_of_many_rules_is_found() -> None:
     assert few.find(0, b"8") is None
 
 
-@pytest.mark.parametrize("written", ["+44 (0)20", "33.0", "4.93E+10", "33;34", "ü"])
+@pytest.mark.parametrize("written", ["+44 (0)20", "33.0", "4.93E+10", "33;34", "ü", "a,b"])
 def test_a_prefix_that_may_mean_more_than_one_thing_is_refused(written: str) -> None:
     with pytest.raises(ValueError, match="write digits alone"):
         prefix_in({"prefix": written}, "prefix")
@@ -337,7 +352,7 @@ def test_a_carrier_is_a_list_of_gateways() -> None:
 
 
 def test_a_list_loses_only_the_gateways_that_have_gone() -> None:
-    reader = Reader()
+    reader = Reader(names=["gw9"])  # of another table
     carriers = [{"id": 4, "carrierid": "c1", "gwlist": "gw9, gw2"}]
     found = reader.carriers(carriers, {"gw1", "gw2"})
     assert (found["c1"].listed, found["c1"].order) == ([("gw2", 1)], "N")
@@ -372,6 +387,13 @@ def test_a_list_loses_only_the_gateways_that_have_gone() -> None:
     ]
 
 
+def test_each_group_of_a_rule_has_all_its_rules_by_priority() -> None:
+    rows = [{"ruleid": n, "priority": n, "groupid": "1,2,3", "gwlist": "gw1"} for n in range(4)]
+    rules = Reader().rules(rows, {"gw1"}, ())
+    found = {key: [rule.priority for rule in rules_from(text)] for key, text in rules.items()}
+    assert found == {(group, b""): [3, 2, 1, 0] for group in (1, 2, 3)}
+
+
 def test_gateways_that_do_not_fit_are_named() -> None:
     reader = Reader(names=["north", "#saver"])
     rows = [{**GATEWAY, "id": number, "gwid": f"gw{number}"} for number in range(GATEWAYS)]
@@ -391,8 +413,8 @@ def test_an_account_of_registrant_has_all_that_its_row_says() -> None:
         "proxy": "sip:192.0.2.50:5070",
         "aor": "sip:us@provider.example",
         "third_party_registrant": "sip:admin@provider.example",
-        "username": "us",
-        "password": "secret",
+        "username": "4E+1us",
+        "password": "4.9E+3",
         "binding_URI": "sip:us@192.0.2.100",
         "binding_params": ";reg-id=1",
         "expiry": 600,
@@ -412,6 +434,7 @@ def test_an_account_of_registrant_has_all_that_its_row_says() -> None:
     assert (usual.register, usual.uri, usual.number) == (3_600, row["registrar"], 4)
     assert one("registrant", row | {"cluster_shtag": "vip"}).tag == "vip"
     assert (entry.uri, entry.registrar, entry.tag) == (row["proxy"], row["registrar"], "vip")
+    assert (entry.name, entry.username, entry.password) == ("reg4", "4E+1us", "4.9E+3")
     assert entry.later == {
         "contact_params": ";reg-id=1",
         "third_party_registrant": "sip:admin@provider.example",
@@ -468,10 +491,13 @@ def test_the_rows_of_media_engines() -> None:
         {"id": 3, "socket": "unix:/run/engine", "set_id": 0},
         {"id": 4, "socket": None, "set_id": 0},
         {"id": 5, "url": "udp:192.0.2.9:2224"},
+        {"id": 6, "socket": "udp:192.0.2.9:2224", "set_id": -1},
+        {"id": 7, "socket": "udp:192.0.2.7 udp:192.0.2.8 unix:/run/engine"},
     ]
     assert reader.engines(rows) == ["192.0.2.7:2223", "192.0.2.8:22222=2", "3 == 192.0.2.9:2224"]
-    unix, nothing, kamailio = reader.mistakes
-    assert unix.row == 3
+    unix, nothing, kamailio, negative, third = reader.mistakes
+    assert (unix.row, third.row) == (3, 7)
+    assert negative == ("rtpengine", 6, "set_id -1 is less than 0")
     assert unix.reason.startswith("socket 'unix:/run/engine' is no address")
     assert nothing.reason == "socket names no engine"
     assert kamailio.reason == "no column 'socket'"

@@ -99,6 +99,7 @@ def books(child: Any) -> set[str]:
 
 def test_old_books_are_thrown_away_and_the_last_outlives_a_restart(child, database):
     tables = GatewayTables(child, [database])
+    child.tables.gateways.publish(8 - KEPT)  # the last has a digit more than the one before
     for _ in range(KEPT + 2):
         tables._load(described_in(child.config))
     last = child.tables.gateways.generation
@@ -109,17 +110,20 @@ def test_old_books_are_thrown_away_and_the_last_outlives_a_restart(child, databa
     successor = GatewayTables(child, [])
     assert child.tables.gateways.generation == last
     assert len(successor._books) == 1, "it is held for those who have yet to open it"
+    began = time.monotonic()
     successor.look(0.0), wait_for(successor)
     assert child.tables.gateways.generation == last, "there is no database"
     before = successor._thread
-    successor.look(time.monotonic())
+    successor.look(began + AGAIN_S - 0.1)
     assert successor._thread is before, "it waits"
+    assert before.daemon, "a database that is silent does not hold up the end of the process"
     successor._databases = [database]
     successor.look(time.monotonic() + AGAIN_S), wait_for(successor)
     assert child.tables.gateways.generation == last + 1
     successor.ask(StorageQuery(Kind.GATEWAYS, 0, 0, []))
     successor.look(time.monotonic() + AGAIN_S), wait_for(successor)
-    assert child.tables.gateways.generation == last + 2
+    successor.look(time.monotonic() + AGAIN_S), wait_for(successor)
+    assert child.tables.gateways.generation == last + 2, "once"
 
 
 def test_the_book_before_one_that_was_never_finished_holds(child, database):
@@ -183,7 +187,9 @@ def test_a_reload_waits_for_tables_that_it_adds_but_not_for_ever(child, database
     commit(), tables.look(0.0), wait_for(tables)
     assert child.tables.gateways.generation == read + 1, "they are not read twice"
     other = offered(child, {**more, "c": GatewaySetSettings(table="load_balancer")})
+    began = time.monotonic()
     assert tables.prepare(other) is None
+    assert tables._coming_until >= began + ADDED_S
     tables._coming_until -= ADDED_S
     assert tables.prepare(other) is not None
 
@@ -260,7 +266,7 @@ def test_tables_are_read_with_the_password_and_without_room_for_them_that_is_sai
         raise ShmError("no room")
 
     monkeypatch.setattr(
-        gateway_tables, "Database", lambda url, *_, **__: urls.append(url) or database
+        gateway_tables, "Database", lambda url, _, reading: urls.append(url) or database
     )
     monkeypatch.setattr(gateway_tables, "RouteBook", SimpleNamespace(write=no_room))
     GatewayTables(child, [own])._load(described_in(child.config))
@@ -281,20 +287,22 @@ def test_rows_that_are_not_used_as_they_stand_are_named(
         database,
         "INSERT INTO dr_carriers (carrierid, gwlist) VALUES ('dear', 'a,gone')",
         "INSERT INTO dialplan (dpid, pr, match_op, match_exp, match_flags, disabled)"
-        " VALUES (1, 0, 1, '(', 0, 0)",
-        "INSERT INTO address (ip) VALUES ('192.0.2.7'), ('nowhere')",
+        " VALUES (1, 0, 1, '(', 0, 0), (1, 0, 1, '[', 0, 0)",
+        "INSERT INTO address (ip, mask, port) VALUES ('192.0.2.7', 32, 0), ('nowhere', 32, 0),"
+        " ('192.0.2.8', 33, 0), ('192.0.2.9', 32, 70000)",
         "UPDATE dr_gateways SET socket = 'udp:192.0.2.99' WHERE gwid = 'a'",
     )
     url = f"sqlite:///{tmp_path}/rows.db"
-    address, plan, socket, carrier = faulty_rows(url, child.config)
-    assert address.startswith("address 2 is left out: ")
+    *addresses, plan, second, socket, carrier = faulty_rows(url, child.config)
+    named = [each.partition(" is left out: ")[0] for each in (*addresses, second)]
+    assert named == ["address 2", "address 3", "address 4", "dialplan 2"]
     assert socket == "dr_gateways 1: socket 'udp:192.0.2.99' is none of [listen] udp"
     assert plan.startswith("dialplan 1 is left out: '(' is no expression")
     assert carrier == "dr_carriers 2: gwlist names gone, which there is not"
-    own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
-    monkeypatch.setattr(gateway_rows, "GATEWAYS", 4)  # own, two carriers, a
+    own = GatewaySetSettings.model_validate({"members": {n: {"uri": "sip:h"} for n in "xy"}})
+    monkeypatch.setattr(gateway_rows, "GATEWAYS", 5)  # x, y, two carriers, a
     found = faulty_rows(url, offered(child, {**child.config.gateways, "own": own}).config)
-    assert found[2] == "dr_gateways 2 is left out: there is room for 4 gateways and carriers"
+    assert found[5] == "dr_gateways 2 is left out: there is room for 5 gateways and carriers"
     monkeypatch.undo()
     rules = ", ".join(["('x', '1', 'a'), ('1', '49', 'a,gone')"] * 21)
     insert(database, f"INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES {rules}")
@@ -306,6 +314,18 @@ def test_rows_that_are_not_used_as_they_stand_are_named(
         'gateway row used in part table=dr_carriers row=2 reason="gwlist names gone' in lines[-20]
     )
     assert "gateways read gateways=2 prefixes=4 ignored=21" in lines[-1]
+    assert ("ERROR" in lines[-22].upper(), "WARNING" in lines[-2].upper()) == (True, True)
+
+
+def test_all_sets_are_counted_and_rules_name_those_of_their_own_table(child, database, lines):
+    insert(
+        database,
+        "INSERT INTO dispatcher (setid, destination) VALUES (2, 'sip:192.0.2.4')",
+        "INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES ('1', '1', 'ds1')",
+    )
+    sets = {"sets": GatewaySetSettings(table="dispatcher"), **child.config.gateways}
+    GatewayTables(child, [database])._load(described_in(offered(child, sets).config))
+    assert "gateways read gateways=4 prefixes=4 ignored=1" in lines[-1]
 
 
 def test_media_engines_alone_are_read_as_well(child, database):
@@ -317,6 +337,9 @@ def test_media_engines_alone_are_read_as_well(child, database):
     source = GatewaySource(child.config.node.runtime_dir, child.tables.gateways)
     assert source.look({})
     assert source.read["engines"] == ["192.0.2.8:2223=2"]
+    insert(database, "UPDATE rtpengine SET socket = ''")
+    said = faulty_rows(str(database.url), child.config)
+    assert said == ["rtpengine 1 is left out: socket names no engine"]
 
 
 def test_commands_show_what_a_number_gets(child, database):
@@ -358,10 +381,12 @@ def test_a_rule_holds_at_its_time(child, database):
         database,
         "INSERT INTO dr_rules (groupid, prefix, priority, gwlist, timerec)"
         " VALUES ('5', '49', 1, 'a', '20190101T000000|20190102T000000'),"
+        " ('6', '49', 1, 'a', '20180101T000000|20180102T000000'),"
         " ('4', '49', 1, 'a', '20200101T000000|20200102T000000')",
     )
     GatewayTables(child, [database])._load(described_in(child.config))
     keeper, found = GatewayKeeper(child), []
+    assert Commands(child).call("dr_number_routing", ["4940", 4]) != "No match", "until it looks"
     for day in (1, 2):
         keeper.tick(float(day), int(datetime(2020, 1, day, 12).timestamp()) * 1_000)
         found.append(Commands(child).call("dr_number_routing", ["4940", 4]) != "No match")
