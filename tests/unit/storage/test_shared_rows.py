@@ -110,6 +110,8 @@ def test_a_row_without_room_is_let_be(tmp_path):
         small.start()
     with small.database.engine.connect() as connection:
         assert connection.execute(text("SELECT COUNT(*) FROM location")).scalar() == 20
+    network.register(network.nodes[0], "two", True, "<sip:a@192.0.2.7>, <sip:b@192.0.2.7>")
+    assert (small.write(), small.errors[0][1]["rows"]) == (True, 17)
 
 
 def test_a_refused_row_keeps_no_other_contact_out(tmp_path):

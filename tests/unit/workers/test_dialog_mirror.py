@@ -14,7 +14,9 @@ from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
 from proxy.dialog.record import key_of, units_of
 from proxy.dialog.rows import dialog_row, version_of
 from proxy.dialog.states import DialogState
+from proxy.errors import CorruptRecord
 from proxy.limits import counters as ids
+from proxy.shm.continuity import vouch, whole_since
 from proxy.storage import schema
 from tests.unit.workers.test_location_mirror import execute, look_again
 from tests.unit.workers.test_row_sharing import empty_database
@@ -123,12 +125,14 @@ def test_a_call_has_one_row_with_what_the_table_says_whatever_others_have_left(m
 
 def test_rows_are_written_anew_once_when_that_is_asked_for(mirror):
     keep(mirror, call()), insert(mirror, call())
+    for number in (2, 3):
+        insert(mirror, call(90_000, number))  # of a wrong clock
     written = []
     for is_asked in (False, True, False):
         mirror.rewrite |= is_asked
         mirror.compare(), mirror.flush()
         written.append(mirror.counters.get(ids.STORAGE_ROWS_WRITTEN))
-    assert written == [0, 1, 1]
+    assert (written, versions(mirror)) == ([0, 1, 1], [call().version])
 
 
 def test_a_call_that_somebody_holds_is_named_and_its_row_stays(mirror, lines):
@@ -137,7 +141,8 @@ def test_a_call_that_somebody_holds_is_named_and_its_row_stays(mirror, lines):
     table.acquire(table.hash_of(row.key) & table.stripe_mask)
     mirror.take_over(next(mirror.pages(9)))
     table.arena.unlock(table.stripe_at(table.hash_of(row.key)))
-    assert "row not loaded table=dialog key=call1" in lines[-1]
+    assert "row not loaded table=dialog key=call1 error=" in lines[-1]
+    assert lines[-1].count("row not loaded") == 1
     assert versions(mirror) == [row.version]
 
 
@@ -157,5 +162,44 @@ def test_a_table_that_does_not_fit_is_named_once_each_time(mirror, lines):
         for step in (mirror.flush, mirror.compare):
             with pytest.raises(Unavailable):
                 step()
-        assert sum("dialogs not written" in line for line in lines) == second
+        assert sum("dialogs not written database=sqlite:" in line for line in lines) == second
         execute(mirror, "ALTER TABLE gone RENAME TO dialog")
+
+
+def test_a_call_that_opensips_has_changed_is_later_than_it_was_whatever_the_clock_says(mirror):
+    keep(mirror, known := call(50)), insert(mirror, known, timeout=known.timeout_at + 7)
+    mirror.compare()
+    assert decode(known.key, mirror.table.snapshot(known.key)[0]).version > known.version
+
+
+def test_a_row_brings_back_no_call_that_has_begun_in_this_table_and_is_gone(mirror):
+    vouch(mirror.table, time.time() - 50)
+    ended, earlier, theirs, damaged = (call(0, n, 9 if n == 2 else 7) for n in range(4))
+    theirs.owner = 7
+    keep(mirror, damaged, b"x")
+    for each in (ended, earlier, theirs, damaged):
+        each.created_ms = whole_since(mirror.table) - (each is earlier)
+        each.answered_ms = each.created_ms + 2_000
+        insert(mirror, each)
+    assert (mirror.compare(), mirror.table.snapshot(ended.key)[0]) == (3, None)
+
+
+def test_a_call_whose_row_went_while_this_node_was_stopped_has_ended(mirror):
+    table, (ended, held), later = mirror.table, (call(-1, n) for n in (1, 2)), call(0, 3)
+    mirror.left = later.version
+    keep(mirror, held), table.acquire(table.hash_of(held.key) & table.stripe_mask)
+    assert mirror.difference(held.key, encode(held)) is None
+    table.arena.unlock(table.stripe_at(table.hash_of(held.key)))
+    keep(mirror, later), mirror.difference(later.key, encode(call(-1, 3)))  # it changes just now
+    keep(mirror, ended), mirror.note_all()
+    assert (versions(mirror), table.count) == ([later.version], 1)
+
+
+def test_a_call_that_is_too_large_for_a_row_is_named(mirror, lines, monkeypatch):
+    def too_large(_: DialogRecord) -> None:
+        raise CorruptRecord("too large")
+
+    monkeypatch.setattr("workers.storage.dialog_mirror.dialog_row", too_large)
+    keep(mirror, call()), mirror.compare()
+    assert (versions(mirror), mirror.counters.get(ids.STORAGE_ROWS_REFUSED)) == ([], 1)
+    assert "row refused table=dialog key=" in lines[-1]

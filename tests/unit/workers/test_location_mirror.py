@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from datetime import datetime
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -23,6 +24,7 @@ from proxy.registrar.layout import REMOVED
 from proxy.registrar.row_differences import NOTHING
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.tombstones import all_of_them, tombstone_of
+from proxy.storage.refusals import mark_of
 from proxy.versions.hlc import HybridClock
 from tests.unit.workers.test_live_settings import with_one
 from tests.unit.workers.test_row_sharing import empty_database
@@ -30,11 +32,12 @@ from workers.child import Child
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.storage import location_mirror
-from workers.storage.database import Database
+from workers.storage.database import BadStatement, Database
 from workers.storage.database_clock import DatabaseClock
+from workers.storage.farewell import say_farewell
 from workers.storage.followed_table import SPARE_NOTES
 from workers.storage.location_mirror import RETRY_S, LocationMirror
-from workers.storage.mirror import Mirror, default_domain, version_at
+from workers.storage.mirror import CommitGroup, Mirror, default_domain, version_at
 from workers.storage.reachable import Unavailable
 from workers.storage.row_writer import DELETED
 
@@ -47,7 +50,7 @@ MakeMirror = Callable[[], LocationMirror]
 def make_mirror(
     child: Child, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[MakeMirror]:
-    monkeypatch.setattr(Config, "replicates", lambda self, content: True)
+    monkeypatch.setattr(Config, "replicates", lambda _, content: content == "location")
     url = f"sqlite:///{tmp_path}/rows.db"
     (tmp_path / "rows.db").write_bytes(empty_database())
     databases: list[Database] = []
@@ -155,17 +158,17 @@ def test_a_row_does_not_bring_back_what_was_removed(make_mirror, child, editor, 
 def test_a_loaded_row_has_an_origin_and_beats_nobody(mirror, make_mirror, child):
     """Of a program without versions, or of a clock that was ahead."""
     table = child.tables.location
-    commit_bindings(table, AOR, 0, [phone(b"sip:a@h1")])
+    commit_bindings(table, AOR, 0, [phone(b"sip:a@h1"), phone(b"sip:b@h1")])
     write(mirror)
     for kv_store in ("NULL", f'\'{{"_v":"{(NOW + 3_000) * 1_000 << 16:016x}"}}\''):
         table.commit(AOR, table.snapshot(AOR)[1], None, 0, 0)
         query = text(f"UPDATE location SET kv_store = {kv_store}")
         mirror.database.transaction(lambda connection, query=query: connection.execute(query))
         make_mirror().compare()
-        (loaded,) = stored(child)
-        assert loaded.origin == 7
-        assert 0 < loaded.version <= int(time.time() + 1) * 1_000 << 16
-        assert encode([loaded])
+        assert [loaded.origin for loaded in stored(child)] == [7, 7]
+        for loaded in stored(child):
+            assert 0 < loaded.version <= int(time.time() + 1) * 1_000 << 16
+            assert encode([loaded])
 
 
 # -- What nobody knows: whether a COMMIT was made, and what comes late ----------------------------
@@ -180,15 +183,16 @@ def test_a_commit_without_an_answer_may_have_been_made(mirror, child, monkeypatc
         transaction(*work, **more)
         raise Unavailable
 
-    editor.add(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
+    for key in (b"bob@example.com", AOR):
+        editor.add(key, phone(b"sip:%b@h1" % key[:1]), NOW, NOW * 1_000), mirror.note([key])
     with monkeypatch.context() as patched:
         patched.setattr(mirror.database, "transaction", lose)
         with pytest.raises(Unavailable):
             write(mirror)
-    assert contacts(mirror) == ["sip:a@h1"]
+    assert contacts(mirror) == ["sip:a@h1", "sip:b@h1"]
     assert editor.remove(AOR, NOW * 1_000)
     assert stored(child) == []
-    assert write(mirror) == []
+    assert write(mirror) == ["sip:b@h1"]
 
 
 def test_a_removal_that_was_committed_late_is_heard_all_the_same(mirror, make_mirror, editor):
@@ -196,16 +200,17 @@ def test_a_removal_that_was_committed_late_is_heard_all_the_same(mirror, make_mi
     editor.add(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
     write(mirror)
     other = make_mirror()
+    mirror.clock.read = other.clock.read = lambda _: NOW + 9_000  # the database's clock counts
     other.compare()
     assert other.removals.news() == []
     assert editor.remove(AOR, NOW * 1_000)
     write(mirror)
-    execute(mirror, "UPDATE sipherd_removed SET noted_at = noted_at - 20")
+    execute(mirror, "UPDATE sipherd_removed SET noted_at = noted_at - 29")
     assert [aor for aor, _ in other.removals.news()] == [AOR]
     assert other.removals.news() == [], "once"
 
 
-@pytest.mark.parametrize(("ahead_s", "left"), [(20, []), (900, ["sip:a@h1"])])
+@pytest.mark.parametrize(("ahead_s", "left"), [(20, []), (500, ["sip:a@h1"])])
 def test_no_removal_is_believed_of_a_node_whose_clock_is_ahead(
     mirror, child, editor, ahead_s, left
 ):
@@ -236,10 +241,11 @@ def test_whom_another_node_removed_while_the_database_was_away_is_not_written_ag
 def test_a_node_that_comes_back_forgets_who_has_no_row_and_keeps_its_tombstones(mirror, child):
     there, gone = phone(b"sip:a@h1"), tombstone_of(phone(b"sip:a@h2"), NOW, 7)
     there.version = gone.version = version_at(NOW - 9)
-    commit_bindings(child.tables.location, AOR, 0, [there, gone])
     mirror.left = version_at(NOW)
-    assert write(mirror) == []
-    assert [each.flags for each in stored(child)] == [REMOVED]
+    assert mirror.difference(AOR, encode([there])) is None, "it runs out in the same instant"
+    commit_bindings(child.tables.location, AOR, 0, [there, gone, at(0, phone(b"sip:since@h"))])
+    assert write(mirror) == ["sip:since@h"]
+    assert [each.flags for each in stored(child)] == [REMOVED, 0]
 
 
 def test_a_flow_that_another_node_has_written_goes_whatever_its_contact_was(mirror, make_mirror):
@@ -262,6 +268,7 @@ def test_where_removals_cannot_be_noted_phones_leave_all_the_same(
     assert editor.remove(AOR, NOW * 1_000)
     assert write(mirror) == []
     usable = [mirror.removals.is_usable]
+    mirror.removals.write(None, [(AOR, stored(mirror.child)[0])])  # the database is not asked
     for seconds in (RETRY_S - 5, RETRY_S + 5):
         later = time.monotonic() + seconds
         with monkeypatch.context() as patched:
@@ -294,6 +301,9 @@ def test_who_loses_against_another_server_notes_its_removals_the_second_time(mir
 def test_a_removal_is_noted_for_as_long_as_the_contact_could_have_lasted(make_mirror, child):
     mirror = make_mirror()
     child.config = with_one(child.config, "registrar", "max_expires", 20_000)  # by a reload
+    child.config = child.config.model_copy(
+        update={"push": SimpleNamespace(reached=True, max_expires=30_000)}
+    )
     lasting, began = child.config.longest_registration, int(time.time())
     mirror.clock.read = lambda _: began
     mirror.removals.prepare()
@@ -351,6 +361,19 @@ def test_phones_that_came_and_went_while_the_database_was_away_take_no_memory(mi
     assert [*mirror.pending] == [AOR, b"x", b"y"]
 
 
+def test_a_stripe_is_noted_alone_and_the_table_to_its_end(mirror, monkeypatch):
+    table, keys = mirror.table, {b"u%d" % number for number in range(9)}
+    monkeypatch.setattr("workers.storage.followed_table.BATCH", 2)
+    for key in keys:
+        commit_bindings(table, key, 0, [phone(b"sip:a@h")])
+    mirror.note_all()
+    assert {*mirror.pending} == keys
+    mirror.flush()
+    stripes = {key: table.hash_of(key) & table.stripe_mask for key in keys}
+    mirror.note_stripe(last := max(stripes.values()))
+    assert {*mirror.pending} == {key for key in keys if stripes[key] == last}
+
+
 def test_many_records_are_gone_through_in_parts_with_signs_of_life(
     make_mirror, editor, monkeypatch
 ):
@@ -364,6 +387,7 @@ def test_many_records_are_gone_through_in_parts_with_signs_of_life(
     for key in keys:
         editor.add(key, phone(b"sip:a@h1"), NOW, (NOW - 9) * 1_000)
     mirror.note(keys), mirror.flush()
+    execute(mirror, "UPDATE location SET contact_id = substr(username, 2)")  # neighbours
     for key in keys:
         table.commit(key, table.snapshot(key)[1], None, 0, 0)
     assert mirror.compare() == 5
@@ -436,6 +460,12 @@ def test_a_row_that_meets_a_record_that_somebody_holds_is_named_and_stays(
     table.arena.unlock(table.stripe_at(table.hash_of(AOR)))
     assert "row not loaded table=location key=alice@example.com error=" in lines[-1]
     assert write(other) == ["sip:a@h1"]
+    put(mirror, at(0, phone(b"sip:a@h1")))
+    gone = at(1, tombstone_of(phone(b"sip:a@h1"), NOW, 8))
+    mirror.database.transaction(lambda each: mirror.removals.write(each, [(AOR, gone)]))
+    table.acquire(table.hash_of(AOR) & table.stripe_mask)
+    mirror.hear()  # nor does a removal end the process
+    table.arena.unlock(table.stripe_at(table.hash_of(AOR)))
 
 
 @pytest.mark.parametrize("is_new", [False, True])
@@ -522,10 +552,19 @@ def test_who_removes_all_contacts_removes_those_that_other_nodes_had_written_bef
         execute(mirror, "DROP INDEX username_domain_idx")
     other, key, (gone,) = make_mirror(), user + b"@example.com", all_of_them()
     other.compare()
+    put(mirror, at(0, phone(b"sip:bob@h")), key=b"bob@example.com")
+    commit_bindings(
+        other.table,
+        b"bob@example.com",
+        other.table.snapshot(b"bob@example.com")[1],
+        [at(1, tombstone_of(gone, NOW, 8))],
+    )
+    other.note([b"bob@example.com"])
     put(mirror, at(0, phone(b"sip:before@h")), at(2, phone(b"sip:later@h")), key=key)
     put(mirror, at(0, phone(b"sip:namesake@h")), key=user + b"@b.example")
     put(other, at(1, tombstone_of(gone, NOW, 8)), key=key)
-    assert contacts(mirror) == ["sip:before@h", "sip:later@h", "sip:namesake@h"][has_index:]
+    left = ["sip:before@h", "sip:bob@h", "sip:later@h", "sip:namesake@h"]
+    assert contacts(mirror) == left[2 * has_index :]
 
 
 @pytest.mark.parametrize("left", [[], [tombstone_of(phone(b"sip:a@h"), NOW, 7)]])
@@ -571,12 +610,15 @@ def test_a_damaged_record_deletes_no_row_and_is_replaced_by_one_put_in_by_hand(m
     assert [each.contact for each in stored(child)] == [b"sip:a@h"]
 
 
-@pytest.mark.parametrize("change", ["contact_id = 7", "kv_store = NULL"])
+@pytest.mark.parametrize(
+    ("change", "use_domain"),
+    [("contact_id = 7", False), ("kv_store = NULL", False), ("kv_store = NULL", True)],
+)
 def test_a_node_that_comes_back_knows_its_rows_by_their_number_or_version(
-    make_mirror, child, monkeypatch, change
+    make_mirror, child, monkeypatch, change, use_domain
 ):
     child.config = with_one(child.config, "registrar", "match_call_id", True)
-    child.config = with_one(child.config, "storage", "use_domain", False)
+    child.config = with_one(child.config, "storage", "use_domain", use_domain)
     monkeypatch.setattr("workers.storage.mirror.left_since", lambda *_: version_at(NOW))
     mirror, there = make_mirror(), at(-9, phone(b"sip:a@h"))
     there.version += 1
@@ -615,6 +657,9 @@ def test_a_node_alone_believes_a_row_that_is_some_hours_ahead(make_mirror, child
     put(mirror, at(80_000, phone(b"sip:a@h")))
     commit_bindings(mirror.table, AOR, mirror.table.snapshot(AOR)[1], []), mirror.compare()
     assert [each.version for each in stored(child)] == [version_at(NOW + 80_000)]
+    put(mirror, at(160_000, phone(b"sip:a@h")))
+    commit_bindings(mirror.table, AOR, mirror.table.snapshot(AOR)[1], []), mirror.compare()
+    assert stored(child)[0].version <= version_at(int(time.time()) + 86_400), "a day at most"
 
 
 def test_a_database_that_is_set_aside_is_forgotten_and_one_of_opensips_2_given_up(mirror):
@@ -635,3 +680,54 @@ def test_without_a_domain_rows_are_of_the_first_address(child):
         with_one(child.config, "node", "domains", ()), "listen", "udp", listeners
     )
     assert default_domain(child) == b"[::1]"
+
+
+def test_rows_are_loaded_that_are_news_and_each_is_deleted_with_its_phone(mirror, child):
+    over, table = at(-9, phone(b"sip:over@h")), mirror.table
+    over.expires = NOW - 1
+    put(mirror, over, key=b"bob"), commit_bindings(table, b"bob", table.snapshot(b"bob")[1], [])
+    put(mirror, at(0, phone(b"sip:a@h", 1)), at(0, phone(b"sip:b@h")))
+    moved = at(1, phone(b"sip:moved@h", 1))  # the same flow
+    commit_bindings(table, AOR, table.snapshot(AOR)[1], [moved, stored(child)[1]])
+    assert (mirror.compare(), table.count, len(stored(child))) == (0, 1, 2)
+    put(mirror), write(mirror)
+    counted = map(mirror.counters.get, (ids.STORAGE_TRANSACTIONS, ids.STORAGE_ROWS_DELETED))
+    assert (contacts(mirror), *counted) == ([], 3, 3)
+
+
+def test_each_refused_row_leaves_the_one_that_it_replaces_and_each_phone_is_told(mirror):
+    names = [b"sip:%d@h" % number for number in range(3)]
+    put(mirror, *(at(-n, phone(name)) for n, name in enumerate(names)))
+    execute(mirror, "UPDATE location SET contact_id = substr(contact, 5, 1)"), mirror.compare()
+    judge = "BEFORE INSERT ON location BEGIN SELECT RAISE(ABORT, 'no'); END"
+    execute(mirror, f"CREATE TRIGGER judge {judge}")
+    put(mirror, *(at(n, phone(name)) for n, name in enumerate(names, 1)))
+    assert len(contacts(mirror)) == 3
+    piece = CommitGroup()
+    piece.removed = [(AOR, at(n, phone(b"sip:gone@h"))) for n in (4, 5)]
+    mirror.refuse_piece(AOR, piece, BadStatement("no"))
+    assert mirror.refused == {mark_of(AOR, version_at(NOW + n)) for n in range(1, 6)}
+
+
+def test_rows_without_a_domain_are_of_the_first_only_where_domains_are_not_used(make_mirror, child):
+    for use_domain, key in ((True, b"bob"), (False, AOR)):
+        child.config = with_one(child.config, "storage", "use_domain", use_domain)
+        put(mirror := make_mirror(), at(0, phone(b"sip:a@h")), key=key)
+        assert not any(execute(mirror, "SELECT domain FROM location"))
+        assert (mirror.compare(), mirror.table.count) == (0, 1)
+        put(mirror, key=key)
+
+
+def test_who_had_a_row_when_this_node_stopped_and_has_none_now_has_left(mirror, child):
+    put(mirror, at(-9, phone(b"sip:a@h")))
+    say_farewell([mirror.database], child.config.node.id, [mirror.table])
+    execute(mirror, "DELETE FROM location"), mirror.compare()
+    assert (write(mirror), stored(child)) == ([], [])
+
+
+@pytest.mark.parametrize("change", ["RENAME TO gone", "RENAME COLUMN kv_store TO gone"])
+def test_a_database_whose_table_of_phones_does_not_fit_is_given_up(mirror, change):
+    execute(mirror, f"ALTER TABLE location {change}")
+    with pytest.raises(Unavailable, match="no such"):
+        mirror.compare()
+    assert mirror.database.breaker.failures

@@ -1,0 +1,85 @@
+"""Several records in one turn with a key-value store: what befalls one keeps no other out."""
+
+from __future__ import annotations
+
+import pytest
+
+from proxy.registrar.binding import decode
+from proxy.registrar.commit import commit_bindings
+from proxy.registrar.layout import REMOVED
+from tests.unit.storage.sharing import Node
+from tests.unit.storage.test_shared_records import ALICE, MemoryStore, Server, contact, put
+from workers.storage.documents import record_in
+from workers.storage.shared_records import SharedRecords
+
+BOB, CAROL = b"bob@example.com", b"carol@example.com"
+
+
+@pytest.fixture
+def server() -> Server:
+    return Server()
+
+
+@pytest.fixture
+def node(server, tmp_path) -> Node:
+    made = Node(1, lambda child: (it := MemoryStore(server), SharedRecords(child, it)), tmp_path)
+    assert made.write()
+    return made
+
+
+def keep(node: Node, key: bytes, *ages_s: int) -> None:
+    """Contacts that were registered here so long ago."""
+    bindings = [contact(b"%d" % age_s, age_s, 900) for age_s in ages_s]
+    assert commit_bindings(node.table, key, node.table.snapshot(key)[1], bindings)
+    node.mirror.note([key])
+
+
+def counts(server: Server) -> list[int]:
+    return [len(decode(record_in(text))) for _, text in sorted(server.serving.documents.items())]
+
+
+def test_older_contacts_of_several_users_are_written_beside_one_that_lost_a_race(node, server):
+    put(server, contact(b"a", 9, 900)), put(server, contact(b"a", 9, 900), key=BOB), node.write()
+    put(server, contact(b"a", 9, 900), key=CAROL)
+    keep(node, ALICE, 50), keep(node, BOB, 50), keep(node, CAROL, 50), node.mirror.flush()
+    assert counts(server) == [2, 2, 2]
+
+
+def test_records_that_somebody_holds_lose_nothing_and_keep_no_other_out(node, server):
+    table, keys = node.table, (ALICE, BOB)
+    stripes = {table.hash_of(key) & table.stripe_mask: key for key in keys}
+    for key in keys:
+        put(server, contact(b"theirs", 99, 900), key=key)
+    for age_s in (50, 40):
+        keep(node, ALICE, age_s), keep(node, BOB, age_s)
+        for stripe in stripes:
+            table.acquire(stripe)
+        node.mirror.hear(), node.mirror.flush()
+        for key in stripes.values():
+            table.arena.unlock(table.stripe_at(table.hash_of(key)))
+    assert counts(server) == [3, 3]
+    assert {fields["key"] for _, fields in node.errors} == {ALICE, BOB}
+
+
+def test_a_later_state_that_has_run_out_ends_a_contact(node, server):
+    keep(node, ALICE, 50), node.write()
+    put(server, contact(b"50", 9, -1)), node.write()
+    assert node.table.count == 0
+
+
+def test_a_new_store_is_told_the_whole_table_and_removals_count_as_no_phones(
+    node, server, monkeypatch
+):
+    monkeypatch.setattr("workers.storage.followed_table.BATCH", 1)
+    for number in range(9):
+        keep(node, b"u%d" % number, 50)
+    put(server, contact(b"a", 9, -1, REMOVED)), node.mirror.hear()
+    assert node.mirror.compare() == 0
+    node.mirror.flush()
+    assert counts(server) == [1] * 10
+
+
+def test_a_removal_lasts_as_long_as_a_sleeping_phone_may(node, server):
+    node.mirror.child.config.longest_registration = 90_000
+    put(server, contact(b"a", 80_000, -1, REMOVED)), node.write()
+    assert node.table.count == 1
