@@ -17,7 +17,7 @@ cdef class Hidden:
     cpdef list texts(self)
     cpdef bytes did(self)
     cpdef bint is_uncounted(self) except -1
-    cpdef int shift(self, bint to_callee) except -1
+    cpdef int shift(self, bint to_callee) except? -1
 
 
 @cython.locals(notes=bytes)

@@ -123,3 +123,15 @@ def test_one_tag_is_not_enough_to_name_a_call(tmp_path: Path) -> None:
             [f'request alice INVITE {flow.phones["alice"].peer} headers="{named % tag}"']
         )
         assert sent[-1].startswith("bob <- INVITE") == (tag == "bob")
+
+
+@pytest.mark.parametrize("first", [0, 26, 123_456])
+def test_numbers_begin_with_1_whichever_a_side_begins_with(tmp_path: Path, first: int) -> None:
+    """RFC 3261 §8.1.1.5 allows 0. Each side gets its answers with its own."""
+    flow = Flow(tmp_path)
+    flow.run(["world policy=stands_between dialogs=99", "phone alice 192.0.2.1:5060"])
+    flow.run(["registered bob 192.0.2.2:5060", f"invite alice bob cseq={first}", "reply bob 200"])
+    flow.run(["ack alice", f"dialog bob INFO cseq={first}", "reply alice 200 INFO"])
+    alice, bob = flow.phones.values()
+    assert [bob.last("INVITE").cseq, bob.last("ACK").cseq, alice.last("INFO").cseq] == [1, 1, 1]
+    assert (alice.final_response().cseq, bob.received[-1].cseq) == (first, first)
