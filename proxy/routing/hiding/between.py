@@ -100,6 +100,8 @@ def own_names(signer: Signer, hidden: Hidden, to_callee: bool, message: Message)
     header, tag = (FROM, message.from_tag) if message.is_request else (TO, message.to_tag)
     changes = retagged(message, header, tag_shown(signer, hidden, speaker, tag))
     shift = hidden.shift(to_callee) if message.is_request else 0
+    if shift > message.cseq:  # lower than its sender's first: out of order (RFC 3261 §12.2.2)
+        raise BadMessage("CSeq: lower than before", 500)
     return changes | (renumbered(message, -shift) if shift else {})
 
 

@@ -135,3 +135,15 @@ def test_numbers_begin_with_1_whichever_a_side_begins_with(tmp_path: Path, first
     alice, bob = flow.phones.values()
     assert [bob.last("INVITE").cseq, bob.last("ACK").cseq, alice.last("INFO").cseq] == [1, 1, 1]
     assert (alice.final_response().cseq, bob.received[-1].cseq) == (first, first)
+
+
+@pytest.mark.parametrize(("side", "other"), [("alice", "bob"), ("bob", "alice")])
+def test_what_is_too_late_to_have_a_number_is_refused(tmp_path: Path, side, other) -> None:
+    """RFC 3261 §12.2.2: the other side would get one below 0."""
+    flow = Flow(tmp_path)
+    flow.run(["world policy=stands_between dialogs=99", "phone alice 192.0.2.1:5060"])
+    flow.run(["registered bob 192.0.2.2:5060", "invite alice bob cseq=70", "reply bob 200"])
+    flow.run(["ack alice", "dialog bob INFO cseq=70"])
+    assert flow.run([f"dialog {side} INFO cseq=69"])[-1].startswith(f"{other} <- INFO")
+    assert flow.run([f"dialog {side} INFO cseq=68"])[-1].startswith(f"{side} <- 500")
+    assert flow.phones[side].received[-1].cseq == 68
