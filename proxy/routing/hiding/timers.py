@@ -31,7 +31,7 @@ from proxy.sip.header_ids import (
     SESSION_EXPIRES,
     SUPPORTED,
 )
-from proxy.sip.headers import split_commas
+from proxy.sip.headers import parse_expires, split_commas
 from proxy.sip.message import Message
 
 Relay = Any  # whose module imports ours
@@ -49,7 +49,9 @@ def wanted(message: Message, by_us: bytes) -> SessionTimer | None:
     options = [value.lower() for value in message.values(SUPPORTED)]
     knows = not message.is_request or OPTION in options
     way = b"UPDATE" if b"UPDATE" in message.values(ALLOW) else b"INVITE"
-    return SessionTimer(int(seconds), 0, way if refresher == by_us or not knows else b"")
+    least = 0 if message.is_request else LEAST_S  # a request is refused for less; no answer can be
+    interval = max(parse_expires(seconds.strip()), least)
+    return SessionTimer(interval, 0, way if refresher == by_us or not knows else b"")
 
 
 def without_timer(message: Message) -> Changes:

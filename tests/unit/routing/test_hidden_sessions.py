@@ -244,11 +244,21 @@ def test_an_answer_that_comes_again_undoes_no_later_move(tmp_path):
     assert flow.run(["dialog alice INFO"])[-1].startswith("bob <- INFO sip:new@")
 
 
-def test_who_answers_a_refresh_of_ours_may_shorten_his_session(tmp_path):
+@pytest.mark.parametrize(("said", "seconds"), [(100, 100), (0, 90)])
+def test_who_answers_a_refresh_of_ours_may_shorten_his_session(tmp_path, said, seconds):
+    """To no less than 90 seconds (RFC 4028 §9), or he would get a request at each sweep."""
     flow = refreshing(tmp_path, "stands_between", "bob")
-    flow.run(['reply bob 200 headers="Session-Expires: 100;refresher=uac"', "show Session-Expires"])
-    assert flow.run(["wait 49", "sweep"])[1:] == []
-    assert flow.run(["wait 1", "sweep"])[-1].endswith("Session-Expires: 100;refresher=uac")
+    flow.run([f'reply bob 200 headers="Session-Expires: {said};refresher=uac"'])
+    assert flow.run(["show Session-Expires", f"wait {seconds // 2 - 1}", "sweep"])[1:] == []
+    assert flow.run(["wait 1", "sweep"])[-1].endswith(f"Session-Expires: {seconds};refresher=uac")
+
+
+def test_a_session_without_end_costs_no_call(tmp_path):
+    """It lasts an hour, as a malformed Expires says (RFC 3261 §20.19)."""
+    endless = "Session-Expires: " + "9" * 5_000
+    flow = calling(tmp_path, "policy=stands_between dialogs=99", endless)
+    sent = flow.run(["show Session-Expires", f'dialog alice UPDATE headers="{endless}"'])
+    assert sent == ["alice <- 200 OK (UPDATE) | Session-Expires: 3600;refresher=uas"]
 
 
 @pytest.mark.parametrize("dialogs", ["", "dialogs=99"])
