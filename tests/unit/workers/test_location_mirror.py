@@ -731,3 +731,11 @@ def test_a_database_whose_table_of_phones_does_not_fit_is_given_up(mirror, chang
     with pytest.raises(Unavailable, match="no such"):
         mirror.compare()
     assert mirror.database.breaker.failures
+
+
+def test_a_row_that_another_node_has_refreshed_does_not_go_when_ours_runs_out(mirror):
+    put(mirror, at(0, phone(b"sip:a@h")))
+    ours, theirs = (f"{version_at(NOW + second):016x}" for second in (0, 1))
+    execute(mirror, f"UPDATE location SET kv_store = replace(kv_store, '{ours}', '{theirs}')")
+    put(mirror)
+    assert contacts(mirror) == ["sip:a@h"]

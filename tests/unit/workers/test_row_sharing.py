@@ -6,9 +6,11 @@ import copy
 import os
 import queue
 import sqlite3
+import threading
 import time
 from contextlib import closing
 from functools import cache
+from itertools import chain, pairwise
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import SimpleNamespace
@@ -28,6 +30,7 @@ from workers.clocks import wall_ms
 from workers.internal_messages import InternalMessage
 from workers.mailbox import Mailbox
 from workers.settings.sections import Config
+from workers.settings.value_types import Endpoint
 from workers.storage import provisioning
 from workers.storage.database import BadStatement
 from workers.storage.provisioned_table import ProvisionedTable
@@ -76,7 +79,8 @@ class Side:
             if isinstance(each, dict):
                 self.changes.append(each)
             else:
-                assert each[0] in (EVERYBODY, other.number)
+                is_root = isinstance(decode(each[1])[2], int)
+                assert each[0] == (EVERYBODY if is_root else other.number)
                 other.heard.put((self.number, each[1]))
         self.said.clear()
 
@@ -89,11 +93,19 @@ def talk(one: Side, other: Side) -> None:
 def test_what_was_written_on_one_node_is_read_anew_on_the_other(child, tmp_path, lines):
     one, other = Side(child, tmp_path, 1), Side(child, tmp_path, 2)
     add_user(one.url, "alice", "example.com", "example.com", "secret")
+    in_database(one, "INSERT INTO domain (domain) VALUES ('a'), ('b')")
     talk(one, other)
-    assert one.changes == other.changes == [{"subscriber": [["alice", "example.com"]]}]
+    for side in (one, other):
+        side.changes[0]["domain"].sort()
+        assert side.changes == [
+            {"subscriber": [["alice", "example.com"]], "domain": [["a"], ["b"]]}
+        ]
+    assert Side(child, tmp_path, 1).thread._rows.known.root == one.thread._rows.known.root
+    assert any("message about rows unreadable node=2" in line for line in lines)
     assert one.thread._rows.known.root == other.thread._rows.known.root
-    for said in ("rows written here subscriber=1", "rows of another node node=1 subscriber=1"):
-        assert sum(said in line for line in lines) == 1
+    for said in ("rows written here ", "rows of another node node=1 "):
+        (line,) = (line for line in lines if said in line)
+        assert {"subscriber=1", "domain=2"} <= {*line.split()}
     fewer = Side(child, tmp_path, 1, "domain")
     assert [*fewer.thread._rows.known.tables] == ["domain"], "others are shared no more"
 
@@ -169,6 +181,8 @@ def test_when_a_node_tells_what_it_has_and_when_it_asks(child, tmp_path, monkeyp
         told = [(node, decode(message)[2]) for node, message in side.said]
         assert [said[0] for node, said in told if node == 2] == asks, second
         assert len(told) - len(asks) == tells, second
+        for message in (other, last, third, last):  # with another node it is its own affair
+            side.thread._answer(3, message)
         side.said.clear()
     for second, said in ((168.5, 0), (169.0, 2), (169.5, 0), (170.0, 2)):  # it looks once a second
         in_database(side, f"INSERT INTO domain (domain) VALUES ('{second}')")
@@ -226,6 +240,20 @@ def test_what_passes_between_the_thread_and_the_process(child):
     os.close(bell)
 
 
+def test_a_node_of_a_cluster_has_a_thread_that_shares_its_tables(child, monkeypatch):
+    seen: queue.SimpleQueue[Any] = queue.SimpleQueue()
+    work = lambda self: seen.put(([*self._rows.known.tables], threading.current_thread().daemon))  # noqa: E731
+    monkeypatch.setattr(RowThread, "work", work)
+    changed = {"provisioned": TABLES, "bind": Endpoint("127.0.0.1", 5555)}
+    cluster = child.config.cluster.model_copy(update=changed)
+    child.config = child.config.model_copy(update={"cluster": cluster})
+    before = {*threading.enumerate()}
+    Provisioning(child, None, -1)
+    for thread in {*threading.enumerate()} - before:
+        thread.join()
+    assert seen.get_nowait() == ([*TABLES], True)
+
+
 def in_database(side: Side, statement: str) -> list[tuple[Any, ...]]:
     with closing(sqlite3.connect(side.url.removeprefix("sqlite:///"))) as database, database:
         return database.execute(statement).fetchall()
@@ -254,7 +282,7 @@ def test_what_cannot_be_shared_keeps_no_other_row_out(child, tmp_path, lines):
     in_database(other, "CREATE TABLE keyless (name TEXT PRIMARY KEY)")
     in_database(other, "INSERT INTO keyless VALUES ('nowhere else')")
     rows = "('a.example', ''), ('bad', ''), ('long', printf('%.*c', 131072, 'x')), ('bad too', '')"
-    rows += ", ('z.example', '')"
+    rows += ", ('z.example', ''), ('long too', printf('%.*c', 131072, 'x'))"
     in_database(one, f"INSERT INTO domain (domain, attrs) VALUES {rows}")
     talk(one, other)
     other.thread._futile.clear()  # as a minute later
@@ -263,9 +291,14 @@ def test_what_cannot_be_shared_keeps_no_other_row_out(child, tmp_path, lines):
     found = in_database(other, "SELECT domain FROM domain ORDER BY domain")
     assert found == [("a.example",), ("z.example",)]
     told = [line.partition(": row not shared table=")[2][:7] for line in lines]
-    assert sorted(filter(None, told)) == ["domain "] * 3 + ["keyless"]
+    assert sorted(filter(None, told)) == ["domain "] * 4 + ["keyless"]
+    assert sum("too long to be told" in line for line in lines) == 2
     (taken,) = (each["domain"] for each in other.changes if "domain" in each)
     assert sorted(taken) == [["a.example"], ["z.example"]]
+    in_database(one, "DELETE FROM domain WHERE domain IN ('bad', 'a.example')"), look(one)
+    assert pass_on(one, other) == {"domain": [["a.example"]]}, "one of two"
+    in_database(one, "DROP TABLE domain"), look(one)
+    assert one.thread._rows.answer(0, [0] * BUCKETS).records == []
 
 
 def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatch):
@@ -282,6 +315,11 @@ def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatc
         assert sum(len(each["domain"]) for each in side.changes) == 81
         started = Side(child, tmp_path, side.number, "domain")
         assert started.thread._rows.known.tables == side.thread._rows.known.tables
+    in_database(one, "DELETE FROM domain WHERE id IN (9, 80)")
+    assert look(one) == {"domain": [["80.example"], ["9.example"]]}
+    monkeypatch.setattr(provisioning, "BUCKETS", 1)  # as if each had more than is read at once
+    monkeypatch.setattr(provisioning, "RECORDS_AT_ONCE", 2)
+    assert len(pass_on(one, other)["domain"]) == 2
 
 
 @pytest.fixture
@@ -305,15 +343,17 @@ def test_whoever_remembers_a_row_has_it_read_anew(child):
     assert not asked
     child.config = with_one(child.config, "media", "table", "rtpengine")
     for table in ("dispatcher", "dr_rules", "dr_carriers", "rtpengine"):
-        readers.changed({table: [["1"]]})
+        readers.changed({"own": [["1"]], table: [["1"]]})
         assert asked.pop().kind == Kind.GATEWAYS
+    readers._child = SimpleNamespace(config=child.config, tables=SimpleNamespace(access=None))
+    readers.changed({"subscriber": [["alice", "a"]]})  # on a node that asks for no passwords
 
 
 @pytest.mark.parametrize(
     ("more", "is_kept"),
     [
-        ({"uri": [["carol", "example.com", "c"]] * (MANY - 1)}, True),
-        ({"uri": [["carol", "example.com", "c"]] * MANY}, False),
+        ({"uri": [["carol", "example.com", "c"]] * (MANY - 2)}, True),
+        ({"uri": [["carol", "example.com", "c"]] * (MANY - 1)}, False),
         ({"subscriber": [["7"]]}, False),  # of a table that has other unique columns, or none
         ({"dbaliases": [["7"]]}, False),
     ],
@@ -321,22 +361,24 @@ def test_whoever_remembers_a_row_has_it_read_anew(child):
 def test_what_is_cached_of_a_user_goes_with_his_row(child, more, is_kept):
     now = int(time.time())
     answers = cache_of(child, child.tables.access)
-    keys = [kept_under(child.config, user, "example.com")[-1] for user in ("alice", "bob")]
+    keys = [kept_under(child.config, user, "example.com")[0] for user in ("alice", "bob")]
     for key in keys:
         answers.keep(key, FOUND, b"", now)
-    changes = {"subscriber": [["alice", "example.com"]]} | more
-    RowReaders(child, None).changed(changes)  # type: ignore[arg-type]
+    changes = {"subscriber": [["dave", "example.com"], ["alice", "example.com"]]} | more
+    readers = RowReaders(child, SimpleNamespace(ask=lambda _: None))  # type: ignore[arg-type]
+    readers.changed(changes | {"dispatcher": [["1"]]})
     assert [answers.is_fresh(answers.look(key), now) for key in keys] == [False, is_kept]
 
 
 @pytest.mark.parametrize(("table", "kind"), [("dbaliases", AliasQuestion), ("uri", UrisQuestion)])
 def test_what_is_cached_of_other_names_goes_with_their_rows(child, table, kind):
     now, answers = int(time.time()), cache_of(child, child.tables.access)
-    keys = [kind(user, b"example.com").key for user in (b"alice", b"bob")]
+    keys = [kind(user, b"example.com").key for user in (b"Alice", b"bob")]
     for key in keys:
         answers.keep(key, FOUND, b"", now)
-    name = ["alice", "Example.com", *(["sales"] if table == "uri" else [])]
-    RowReaders(child, None).changed({table: [name]})  # type: ignore[arg-type]
+    rest = ["Example.com", *(["sales"] if table == "uri" else [])]
+    changes = {table: [["carol", *rest], ["Alice", *rest]]}
+    RowReaders(child, None).changed(changes)  # type: ignore[arg-type]
     assert [answers.is_fresh(answers.look(key), now) for key in keys] == [False, True]
 
 
@@ -360,6 +402,7 @@ def test_a_table_that_is_suddenly_empty_is_waited_for(child, tmp_path, lines, st
         before = count, said
         assert len(side.thread._rows.look(now + second * 1_000).get("domain", ())) == told, second
     assert sum("many rows are gone table=domain rows=" in line for line in lines) == waits
+    assert not any("rows=0" in line for line in lines)
 
 
 @pytest.mark.parametrize("is_new", [False, True])
@@ -380,7 +423,8 @@ def away(*_: object) -> None:
 def pass_on(one: Side, other: Side) -> dict[str, Any]:
     """What has changed at the other one when it has asked once; nobody looks at its tables."""
     rows = other.thread._rows
-    return rows.take(one.thread._rows.answer(0, rows.known.sums))
+    found = rows.take(one.thread._rows.answer(0, rows.known.sums))
+    return {table: sorted(keys) for table, keys in found.items()}
 
 
 def look(side: Side, now_ms: int = 0) -> dict[str, Any]:
@@ -391,23 +435,30 @@ def look(side: Side, now_ms: int = 0) -> dict[str, Any]:
 @pytest.fixture
 def by_checksums(monkeypatch: pytest.MonkeyPatch) -> None:
     """As in PostgreSQL and MySQL, a write that is undone leaves no trace."""
-    query = "SELECT * FROM domain"
-    monkeypatch.setattr(provisioning, "_traces", lambda at, _: at.exec_driver_sql(query).all())
+
+    def traces(connection: Any, tables: list[str]) -> Any:
+        return [connection.exec_driver_sql(f"SELECT * FROM {name}").all() for name in tables]
+
+    monkeypatch.setattr(provisioning, "_traces", traces)
 
 
 @pytest.mark.usefixtures("by_checksums")
 def test_what_came_from_another_node_and_is_undone_at_once_is_undone_there(child, tmp_path):
-    one, other = (Side(child, tmp_path, number, "domain") for number in (1, 2))
+    one, other = (Side(child, tmp_path, number) for number in (1, 2))
     first = "INSERT INTO domain (id, domain, attrs) VALUES (1, 'a', 'old')"
     in_database(one, first), look(one), look(other), pass_on(one, other), look(other)
-    for change, undoing, key in (
+    for change, undoing, keys in (
         ("UPDATE domain SET attrs = 'new'", "UPDATE domain SET attrs = 'old'", "a"),
-        ("INSERT INTO domain (domain) VALUES ('b')", "DELETE FROM domain WHERE id > 1", "b"),
+        (
+            "INSERT INTO domain (domain) VALUES ('b'), ('c')",
+            "DELETE FROM domain WHERE id > 1",
+            "bc",
+        ),
         ("DELETE FROM domain", first, "a"),
     ):
-        assert look(other) == {}
+        assert look(other) == look(one) == {}
         in_database(one, change), look(one), pass_on(one, other), in_database(other, undoing)
-        assert look(other) == pass_on(other, one) == {"domain": [[key]]}
+        assert look(other) == pass_on(other, one) == {"domain": [[key] for key in keys]}
         assert in_database(one, "SELECT domain, attrs FROM domain") == [("a", "old")]
 
 
@@ -446,6 +497,27 @@ def test_each_answer_passes_between_processes(child, tmp_path, monkeypatch, reco
         answers.append(rows.answer(answers[-1].following, theirs))
     assert max(len(encode_answer(0, each)) for each in answers) < 3_000
     assert sorted(record.key for each in answers for record in each.records) == sorted(keys)
+
+
+def test_answers_go_bucket_by_bucket_through_all_tables(child, tmp_path, monkeypatch):
+    """A record that is too long hides none of its bucket."""
+    monkeypatch.setattr(provisioning, "MESSAGE_BYTES", 1)
+    side = Side(child, tmp_path, 1)
+    names = sorted(map(str, range(200)), key=lambda name: number_of("domain", [name]))
+    long, short = next(
+        pair
+        for pair in pairwise(names)
+        if len({bucket_of(number_of("domain", [name])) for name in pair}) == 1
+    )
+    rows = f"('{long}', printf('%.*c', 131072, 'x')), ('{short}', '')"
+    rows += f", ('{names[0]}', ''), ('{names[-1]}', '')"
+    in_database(side, f"INSERT INTO domain (domain, attrs) VALUES {rows}")
+    add_user(side.url, "alice", "example.com", "example.com", "secret"), look(side)
+    answers = [side.thread._rows.answer(0, [0] * BUCKETS)]
+    while answers[-1].following:
+        answers.append(side.thread._rows.answer(answers[-1].following, [0] * BUCKETS))
+    told = [record.key[0] for each in answers for record in each.records]
+    assert sorted(told) == sorted((short, names[0], names[-1], "alice"))
 
 
 def test_a_number_is_changed_though_python_hashes_both_alike(child, tmp_path):
@@ -488,7 +560,7 @@ def test_a_table_of_ones_own_is_known_by_its_keys(child, tmp_path, monkeypatch, 
     name = "name TEXT DEFAULT (hex(randomblob(9)))"
     made = f"CREATE TABLE own (site INTEGER, {name}, binding_URI TEXT, note TEXT, {keys})"
     in_database(one, made), in_database(other, made.lower()), look(other)
-    rows = ", ".join(f"(7, '{each}', 'sip:{each}', CAST(x'fc' AS TEXT))" for each in "abc")
+    rows = ", ".join(f"(7, '{each}', 'sip:{each}', CAST(x'fc' AS TEXT))" for each in "cba")
     in_database(one, f"INSERT INTO own VALUES {rows}"), look(one), pass_on(one, other)
     in_database(one, "UPDATE own SET note = 'new' WHERE name = 'b'")
     assert look(one) == pass_on(one, other) == {"own": [second]}
@@ -507,6 +579,17 @@ def test_a_table_that_cannot_be_shared_is_named_each_time_that_it_becomes_so(
             in_database(side, f"CREATE TABLE dr_groups ({columns})")
         look(side), told.append(sum("row not shared table=dr_groups" in line for line in lines))
     assert told == [1, 1, 1, 2, 2, 3]
+
+
+def test_rows_are_removed_changed_and_added_together_where_no_notes_were_kept(child, tmp_path):
+    one, other = (Side(child, tmp_path, number, "domain") for number in (1, 2))
+    in_database(other, "DROP TABLE sipherd_provisioned"), other.thread._rows.load(0), look(other)
+    for rows in ("('a', 1), ('b', 1)", "('b', 2), ('c', 2)"):
+        in_database(one, "DELETE FROM domain")
+        in_database(one, f"INSERT INTO domain (domain, attrs) VALUES {rows}")
+        look(one), pass_on(one, other)
+    found = in_database(other, "SELECT domain, attrs FROM domain ORDER BY 1")
+    assert found == [("b", "2"), ("c", "2")]
 
 
 def test_whose_row_wins(child, tmp_path):
@@ -568,6 +651,20 @@ def test_tables_are_looked_through_when_they_may_have_changed(child, tmp_path, m
         assert look(side) == {}, "pages that are as they were"
         patched.setattr(ProvisionedTable, "look", away)
         assert look(side) == {}, "nobody has written"
+
+
+def test_what_is_undone_after_a_look_that_failed_half_way_is_undone(child, tmp_path, monkeypatch):
+    side = Side(child, tmp_path, 1, "domain")
+    rows = side.thread._rows
+    in_database(side, "INSERT INTO domain (domain, attrs) VALUES ('a', 'old')"), look(side)
+    root = rows.known.root
+    in_database(side, "UPDATE domain SET attrs = 'new'")
+    with monkeypatch.context() as patched:
+        patched.setattr(provisioning, "parts", lambda some: chain([some], map(away, [0])))
+        with pytest.raises(Unavailable):
+            look(side)
+    in_database(side, "UPDATE domain SET attrs = 'old'"), look(side)
+    assert rows.known.root == root
 
 
 def test_a_database_that_is_restored_meanwhile_gets_from_the_others_what_it_has_lost(
