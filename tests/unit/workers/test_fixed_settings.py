@@ -131,10 +131,11 @@ def test_the_flood_guard_counts_by_them(child):
 
 def test_limits_hold_from_the_start(config, log):
     """And who is to be banned for wrong passwords alone may send as much as he likes."""
-    config = with_one(config, "ratelimit", "pipes", ({"name": "own", "limit": 2},))
+    config = with_one(config, "ratelimit", "pipes", ({"name": "own", "limit": 0},))
     config = with_one(config, "flood", "wrong_passwords", 3)
     tables = open_tables(with_one(config, "flood", "enabled", False), log)
-    assert [each.name for each in pipe_view.listing(tables.pipes, 1_000)] == [b"own"]
+    (pipe,) = pipe_view.listing(tables.pipes, 1_000)
+    assert (pipe.name, pipe.limit) == (b"own", 0)
     assert pipe_view.gains(tables.pipes) == Gains()
     assert tables.sources is not None
     assert tables.sources.density > 10_000_000
@@ -360,8 +361,9 @@ def test_no_two_workers_make_the_same_nonce(config, child):
     ("changed", "seen"),
     [
         (("storage", "list_bytes", 90_048), lambda access: access.lists.room),
-        (("auth", "nonces", 300), lambda access: access.nonces.capacity),
+        (("auth", "nonces", 2_000), lambda access: access.nonces.capacity),
         (("auth", "nonce_lifetime", 90), lambda access: access.nonces.lifetime_ms),
+        (("auth", "nonce_lifetime", 60), lambda access: access.nonces.lifetime_ms),
     ],
 )
 def test_files_about_users_are_made_anew_where_they_no_longer_fit(config, log, changed, seen):

@@ -151,14 +151,16 @@ def test_a_ban_outlives_the_server_unless_its_source_is_trusted_now(child, confi
     child.config = config.model_copy(update={"node": node, "flood": flood})
     child.tables = open_tables(child.config, log)
     bans = bans_of(child)
-    for host in ("192.0.2.1", "198.51.100.1"):
+    hosts = {f"10.0.{number // 250}.{number % 250}" for number in range(1_100)}
+    for host in (*hosts, "198.51.100.1"):
         assert bans.ban(host, 300)
     child.tables.close(clean=True)
     flood = FloodSettings.model_validate({"wrong_passwords": 9, "trusted": ["198.51.100.0/24"]})
     child.tables = open_tables(child.config.model_copy(update={"flood": flood}), log)
-    ((source, left_ms),) = child.tables.sources.banned(monotonic_ms())
-    assert source_text(source) == "192.0.2.1"
-    assert 200_000 < left_ms <= 300_000
+    banned = dict(child.tables.sources.banned(monotonic_ms()))
+    assert len(banned) > 1_050, "but for the few that may find no place among their neighbours"
+    assert {*map(source_text, banned)} <= hosts
+    assert all(200_000 < left_ms <= 300_000 for left_ms in banned.values())
     child.tables.close(clean=True)
 
 

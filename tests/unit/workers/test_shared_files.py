@@ -1,0 +1,74 @@
+"""Shared files and listeners of a node that has more than one or two of each."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+from loadtests.machine.ports import free_port
+from proxy.registrar.binding import Binding, encode
+from workers.settings.sections import Config
+from workers.tables.inherited import files_of, inherit_tables
+from workers.tables.opening import Opening
+from workers.tables.shared_files import open_tables
+from workers.tables.streams import PLACES, StreamTables
+
+
+def with_all(config: Config, **sections: Any) -> Config:
+    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    return Config.model_validate(kept | sections)
+
+
+def test_no_start_hashes_as_another_or_finds_the_counters_of_an_upgrade(config, log, tmp_path):
+    config = with_all(config, dialog={"enabled": True, "capacity": 100}, flood={"enabled": True})
+    seeds = set()
+    for _ in range(2):
+        (tmp_path / "processes-2.table").touch()
+        tables = open_tables(config, log)
+        seeds |= {each.seed for each in (tables.profiles, tables.pipes, tables.sources)}
+        assert not (tmp_path / "processes-2.table").exists()
+        tables.close(clean=True)
+    assert len(seeds) == 6
+
+
+def test_an_upgrade_goes_on_with_the_inbox_of_every_worker(config, log, tmp_path):
+    config = with_all(config, workers={"udp": 3})
+    tables = open_tables(config, log)
+    tables.inbox(2).push(0, b"", 0, b"late")
+    fds = {name: arena.descriptor for name, arena in files_of(tables).items()}
+    assert inherit_tables(fds, Opening(tmp_path, config, log)).inbox(2).take() == b"late"
+    tables.close(clean=True)
+
+
+def test_each_cluster_of_a_node_is_synced_by_itself(config, log):
+    first = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}, "contents": ["location"]}
+    second = {"id": 5, "peers": {3: "tcp://127.0.0.3"}, "contents": ["limits"]}
+    tables = open_tables(with_all(config, cluster=first | {"further": [second]}), log)
+    tables.cluster.set_synced(5, True)
+    assert [tables.cluster.is_synced(each) for each in (1, 5)] == [False, True]
+    tables.close(clean=True)
+
+
+def test_the_log_says_what_has_become_of_another_capacity(config, log, lines):
+    for capacity in (300, 100, 400):
+        tables = open_tables(with_all(config, location={"capacity": capacity}), log)
+        for number in range(tables.location.count, 101):
+            tables.location.commit(b"%d" % number, 0, encode([Binding(b"sip:a@b")]), 2**31, 1)
+        tables.close(clean=True)
+    kept, resized = (line for line in lines if "capacity kept" in line or "table resized" in line)
+    assert "have=101 want=100" in kept
+    assert "records=101 capacity=400" in resized
+
+
+def test_every_listener_is_handed_on_and_let_go(config):
+    hosts = [f"127.0.0.{number}:{free_port()}" for number in (1, 2)]
+    config = with_all(config, listen={"tcp": hosts})
+    streams = StreamTables.open(config)
+    assert len(streams.mailboxes) == len(streams.flows.tables) == PLACES
+    assert all(streams.mailboxes[0].put(bytes(30_000)) for _ in range(9)), "a burst has room"
+    sockets = {number: os.dup(fd) for number, fd in streams.listening().items()}
+    eventfds = tuple(each.eventfd for each in streams.mailboxes)
+    for each in (streams, StreamTables.over(config, sockets, streams.files(), eventfds)):
+        assert [address.hostport.decode() for address in each.addresses] == hosts
+        each.stop_listening()
+        assert [listener.sock.fileno() for listener in each.listeners] == [-1, -1]
