@@ -76,8 +76,9 @@ def test_whatever_is_cached_of_a_user_is_dropped(child, tables, realm):
         answers_of(tables).forget(key)
     assert commands.call("auth_show", ["carol", "example.com"])["state"] == "known"
     for key in keys[:-1]:
-        answers_of(tables).keep(key, ABSENT, b"", int(time.time()))
-    assert commands.call("auth_show", ["carol", "example.com"])["state"] == "known"
+        answers_of(tables).keep(key, ABSENT, b"", int(time.time()) + 500)
+    shown = commands.call("auth_show", ["carol", "example.com"])
+    assert (shown["state"], shown["algorithms"], shown["age"] >= 0) == ("known", ["MD5"], True)
     for key in keys:
         answers_of(tables).keep(key, FOUND, b"\1", int(time.time()))
     assert commands.call("auth_drop", ["carol", "example.com"]) == "OK"
@@ -372,7 +373,7 @@ def test_a_file_that_cannot_be_trusted_is_put_aside(tmp_path, log, lines):
         (tmp_path / name).write_bytes(b"nonsense" * 1_000)
     tables = open_tables(configured(tmp_path), log)
     assert len(list(tmp_path.glob("*.bad-1"))) == 3
-    assert sum("table file refused" in line for line in lines) == 3
+    assert sum("table file refused" in line and "error" in line.lower() for line in lines) == 3
     tables.close(clean=True)
 
 

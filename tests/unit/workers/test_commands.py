@@ -17,8 +17,11 @@ import pytest
 
 from proxy.limits import counters, measures
 from proxy.limits.algorithms import FEEDBACK
-from proxy.registrar.binding import decode
+from proxy.registrar.binding import Binding, decode, encode
+from proxy.shm.history import Event
 from proxy.shm.page import Page
+from proxy.shm.worker_table import WorkerCommand
+from proxy.versions.hlc import milliseconds
 from tests.unit.workers.test_live_settings import with_one
 from workers.child import Child
 from workers.clocks import monotonic_ms, wall_ms
@@ -29,6 +32,8 @@ from workers.control.forks import MOST
 from workers.control.metrics import MetricsEndpoint
 from workers.control.process import ControlEndpoint
 from workers.control.statistics import private_memory
+from workers.log_levels import FIRST_WORKER_ROW
+from workers.settings.cluster import ClusterSettings
 from workers.settings.file import load
 from workers.settings.node import MetricSettings
 from workers.settings.value_types import parse_endpoint
@@ -56,6 +61,22 @@ def test_this_node_lets_a_contact_expire_that_was_added_here(commands, child):
     assert [each.origin for each in decode(payload)] == [7]
 
 
+@pytest.mark.parametrize(
+    ("name", "params"),
+    [("ul_add", LEFT), ("ul_rm_contact", ADD), ("ul_rm", ["location", "alice"])],
+)
+def test_what_an_operator_does_to_a_phone_is_newer_than_what_nodes_knew(child, name, params):
+    pair = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}, "contents": ["location"]}
+    child.config = child.config.model_copy(update={"cluster": ClusterSettings.model_validate(pair)})
+    began_ms, phone = wall_ms(), Binding(ADD["contact"].encode())
+    child.tables.location.commit(b"alice@example.com", 0, encode([phone]), 2**31, 1)
+    Commands(child).call(name, params)
+    stored = decode(child.tables.location.read(b"alice@example.com"))
+    assert max(milliseconds(each.version) for each in stored) >= began_ms
+    told = [Event.decode(data).at_ms >= began_ms for *_, data in child.tables.events.pop(9)]
+    assert told == [True] * (name != "ul_add")
+
+
 @pytest.mark.parametrize("host", ["192.0.2.10", "[2001:db8::1]"])
 def test_without_domains_users_are_those_of_the_first_address(child, host):
     node = with_one(child.config, "node", "domains", ())
@@ -80,6 +101,7 @@ def test_without_domains_users_are_those_of_the_first_address(child, host):
         (str, 1.5, "1.5"),
         (str, 0, "0"),
         (str, None, ""),
+        (str, {"a": None}, '{"a": null}'),
         (str | int, True, "True"),
         (str | None, "a b", "a b"),
         (list[str], "1.5, 2", ["1.5", "2"]),
@@ -117,6 +139,15 @@ def test_the_drop_rate_is_that_of_the_strictest_pipe_in_percent(commands, child)
 def test_a_damaged_phone_is_listed_without_contacts(commands, child):
     child.tables.location.commit(b"a@example.com", 0, b"?", 2**31, 1)
     assert commands.call("ul_show_contact", ["location", "a"])["Contacts"] == []
+    (domain,) = commands.call("ul_dump", [])["Domains"]
+    assert domain["AORs"] == [{"AOR": "a@example.com", "Contacts": []}]
+
+
+def test_a_worker_that_begins_has_no_calls_to_wait_for(commands, child):
+    child.tables.slots.claim(FIRST_WORKER_ROW, 50, "udp worker 1", 1_001)
+    child.tables.places.enter(0, 2, WorkerCommand.SERVE)
+    worker = commands.call("ps", [])["Processes"][-1]
+    assert (worker["Generation"], "Calls" in worker) == (2, False)
 
 
 def test_words_of_a_trace_have_up_to_256_characters(commands):
@@ -133,6 +164,12 @@ def test_what_other_processes_have_not_said_yet_is_refused(commands, child):
     assert refusal(commands, "clusterer_list", []) == (500, "The clusterer does not answer")
     page.write(orjson.dumps({"at": wall_ms() + 10**9, "clusters": [{"tags": [1]}, {"tags": [2]}]}))
     assert commands.call("clusterer_list_shtags", []) == [1, 2]
+
+
+def test_who_waits_for_another_process_does_not_spin(child):
+    looks: list[int] = []
+    assert CommandGroup(child)._await(lambda: looks.append(1), 0.004) is None
+    assert len(looks) <= 1
 
 
 def test_all_statistics_are_numbers(commands):

@@ -20,7 +20,7 @@ from proxy.shm.named_values import listed
 from proxy.versions.hlc import HybridClock
 from tests.unit.dialog.calling import invite
 from workers.child import Child
-from workers.control.commands import Commands
+from workers.control.commands import Commands, tracked
 from workers.control.commands.b2b import BRIDGED, BRIDGING, SERVER, party
 from workers.control.commands.command import CommandError
 from workers.dialogs import StateLog, tracker_of
@@ -60,7 +60,7 @@ class Desk:
         ago_ms: int = 5,
     ) -> None:
         record = DialogRecord(key_of(b"call-" + name, tag or b"tag-" + name), 7, 16, number, state)
-        record.owner, record.timeout_at, record.due = owner, ANSWERED + 60, 2**31
+        record.owner, record.timeout_at, record.due = owner, ANSWERED + 60 * number, 2**31
         record.created_ms, record.answered_ms = ANSWERED * 1_000 - ago_ms, ANSWERED * 1_000
         record.from_uri, record.to_uri = b"sip:%b@example.com" % name, b"sip:%d@b.example" % number
         record.callees = [Leg(b"bob", b"sip:b@192.0.2.2", state=state)]
@@ -127,6 +127,7 @@ def test_a_session_is_named_after_its_older_call_and_ends_with_either(desk):
     assert dora.set_variable(b"scenario", b"desk")
     (shown,) = desk.ask("b2b_list")["Tuples"]
     assert (shown["id"], shown["key"], shown["scenario"]) == (4, "7.10.4", "desk")
+    assert shown["lifetime"] == ANSWERED + 240
     assert [(each["from_uri"], each["to_uri"]) for each in shown["CLIENTS"]] == [
         ("sip:dora@example.com", "sip:4@b.example"),
         ("sip:anna@example.com", "sip:1@b.example"),
@@ -183,6 +184,31 @@ def test_the_end_of_a_call_wins_over_what_its_node_has_said_by_a_fast_clock(desk
     assert desk.record(b"dora").version > call.version
 
 
+def test_a_call_that_its_node_changes_meanwhile_is_ended_all_the_same(desk, monkeypatch):
+    desk.add(b"dora", 4, DialogState.EARLY, 9)
+    call, want_end = desk.record(b"dora"), tracked.want_end
+
+    def overtaken(record: DialogRecord, now: int) -> bool:
+        monkeypatch.setattr(tracked, "want_end", want_end)
+        assert desk.table.commit(call.key, desk.table.snapshot(call.key)[1], encode(call), 2**31, 0)
+        return want_end(record, now)
+
+    monkeypatch.setattr(tracked, "want_end", overtaken)
+    assert desk.ask("dlg_end_dlg", dialog_id="call-dora") == "OK"
+    assert desk.record(b"dora").flags & at.END_WANTED
+
+
+def test_of_two_operators_who_move_a_side_at_once_one_is_refused(desk, monkeypatch):
+    def overtaken(_: int) -> str:
+        monkeypatch.undo()
+        assert desk.ask("b2b_bridge", dialog_id="call-anna", new_uri="sip:first@x.y") == "OK"
+        return "late"
+
+    monkeypatch.setattr("secrets.token_hex", overtaken)
+    assert desk.refused("b2b_bridge", dialog_id="call-anna", new_uri="sip:late@x.y")[0] == 409
+    assert b"sip:first@x.y" in desk.record(b"anna").plan
+
+
 def test_what_is_done_with_calls_is_counted_in_the_row_of_who_does_it(desk):
     call = tracker_of(desk.child, HybridClock()).create(invite(1), b"s:1")
     rows = [desk.child.tables.slots.counters(slot) for slot in (0, desk.child.slot)]
@@ -225,6 +251,7 @@ def test_who_is_moved_makes_an_offer_if_the_file_says_so(child, renegotiates):
     assert (plan.asks, plan.silent, abs(record.due - time.time()) < 60) == (renegotiates, 1, True)
     assert b'\r\nMax-Forwards: 70\r\nFrom: "Doe, Ann" <sip:b@example.com>;tag=' in plan.refer
     assert b"\r\nContact: <sip:b@example.com>\r\n" in plan.refer
+    assert b";branch=z9hG4bK" in plan.refer
     assert record.flags & at.JOINT
     assert joint_in(encode(record)) is not None
     then = Plan.decode(plan.then)

@@ -113,6 +113,7 @@ def test_as_many_calls_as_the_share(node):
     assert [node.enter(number) for number in range(7)] == [True] * 5 + [False] * 2
     assert node.members.size(KEY, NOW) == node.calls() == 5
     assert share_of(node.members, b"north", NOW) == 5
+    assert Commands(node.child).call("gateway_list", {})["Gateways"][0]["share"] == 5
     assert node.places.allow(b"north", 3) == 5
     assert node.profiles.leave(KEY, did(0), NOW)
     assert not node.enter(8)
@@ -294,6 +295,9 @@ def test_a_finding_holds_for_its_site(child, berlin):
     neighbour.find(down=False)
     assert [each.tick() for each in (neighbour, berlin, munich)] == [0, 0, 0]
     assert munich.shown("other_sites") == {"berlin": "up"}
+    munich.find(down=True)
+    assert munich.tick() == 1
+    assert Site(child, 4, "kiel").shown("other_sites") == {"berlin": "up", "munich": "down"}
 
 
 def test_a_gateway_is_listed_whatever_it_has_said(berlin):

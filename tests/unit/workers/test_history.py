@@ -20,6 +20,7 @@ from proxy.limits import counters
 from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
 from proxy.registrar.expire import ExpiryHorizon, alone
+from proxy.registrar.layout import PUSH
 from proxy.registrar.tombstones import tombstone_of
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.event_file import SMALLEST
@@ -79,7 +80,10 @@ def test_a_phone_is_gone_since_it_has_left_whatever_was_refused_later(child, kee
     missed = CALL._replace(code=404, refuser=refusers.NO_PHONE)
     gone = Event(EventKind.EXPIRED, (NOW - 600) * 1_000, BOB)
     keeper.keep(gone)
-    keeper.keep(Event(EventKind.REFUSED, (NOW - 300) * 1_000, BOB, code=403, refuser=b"policy"))
+    for code in range(400, 420):
+        keeper.keep(
+            Event(EventKind.REFUSED, (NOW - 300) * 1_000, BOB, code=code, refuser=b"policy")
+        )
     keeper.keep(missed)
     assert told(child, "4930111")[0].endswith(f"registered since {clock(NOW - 600)}")
     (phone,) = Commands(child).call("phone_list", [])["Phones"]
@@ -91,7 +95,7 @@ def test_a_phone_that_comes_and_goes_is_gone_since_it_left_last(child, keeper):
     came, went = EventKind.REGISTERED, EventKind.EXPIRED
     for ago, kind in ((1_200, went), (900, came), (600, went), (300, came), (120, went)):
         keeper.keep(Event(kind, (NOW - ago) * 1_000, BOB))
-    keeper.keep(CALL._replace(code=404, refuser=refusers.NO_PHONE))
+    keeper.keep(CALL._replace(at_ms=(NOW - 120) * 1_000, code=404, refuser=refusers.NO_PHONE))
     keeper.keep(Event(came, (NOW + 60) * 1_000, BOB))
     assert told(child, "4930111")[0].endswith(f"registered since {clock(NOW - 120)}")
 
@@ -108,15 +112,18 @@ def test_a_phone_that_is_away_is_listed_by_what_it_has_done_last(child, keeper):
     assert times == {time.strftime("%F %T", time.localtime(NOW - ago)) for ago in (600, 300)}
 
 
-def test_a_phone_is_there_while_its_connection_is(child):
+def test_a_phone_is_there_while_its_connection_is_and_then_asleep(child):
     flows = FlowTable.create(0, 5)
     flows.begin()
     phone = Binding(b"sip:bob@192.0.2.8")
     flow = flows.open(0, 1, TLS, False, NOW, b"")
     phone.received = b"192.0.2.8:5060;transport=tls;flow=%x" % flow
+    phone.later = {PUSH: b"apns x y"}
     child.tables.location.commit(BOB, 0, encode_bindings([phone]), 2**31, 1)
     for child.streams in (None, StreamTables((), (), Flows([flows]))):
         assert Commands(child).call("phone_list", [])["there"] == 1
+    child.streams = StreamTables((), (), Flows([FlowTable.create(0, 5)]))
+    assert Commands(child).call("phone_list", [])["asleep"] == 1
 
 
 def test_a_number_that_is_known_as_it_is_written_means_no_other(child, keeper):
@@ -124,13 +131,15 @@ def test_a_number_that_is_known_as_it_is_written_means_no_other(child, keeper):
     for number, name in enumerate(names):
         keeper.keep(CALL._replace(who=name.encode(), call_id=b"%d@x" % number))
     keeper.keep(CALL._replace(who=b"4930777200@a.example"))
+    removed = encode_bindings([tombstone_of(Binding(b"sip:a@192.0.2.8"), NOW, 7)])
+    child.tables.location.commit(b"4950555100@a.example", 0, removed, 2**31, 0)
 
     def found(about: str) -> tuple[int, int]:
         answer = Commands(child).call("history", [about])
         return len(answer["events"]), len(answer.get("perhaps", []))
 
-    asked = ("555100", "030 555100", "030 777200", "040 777200")
-    assert [found(each) for each in asked] == [(1, 0), (0, 2), (1, 0), (0, 0)]
+    asked = ("555100", "030 555100", "030 777200", "040 777200", "0555100")
+    assert [found(each) for each in asked] == [(1, 0), (0, 2), (1, 0), (0, 0), (0, 3)]
 
 
 def test_who_has_unregistered_does_not_run_out_as_well():

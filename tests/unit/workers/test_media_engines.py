@@ -9,10 +9,12 @@ from typing import Any
 
 import pytest
 
-from proxy.cluster.destinations import Destinations
+from proxy.cluster.destinations import WANTED, Destinations
 from proxy.routing.media.anchoring import Anchoring
 from proxy.shm.gateway_table import DISABLED, GatewayTable
+from proxy.versions.hlc import HybridClock
 from tests.scenarios.world import World
+from workers.clocks import wall_ms
 from workers.control.commands import Commands
 from workers.media_engines import engine_sets, gateways_in, is_used_anywhere, use
 from workers.settings.media import MediaSettings
@@ -55,6 +57,8 @@ def test_an_engine_is_switched_off_for_all_workers(child, tmp_path: Path):
     assert chosen() == {"192.0.2.7:2223", "192.0.2.8:2223"}
     assert commands.call("rtpengine_enable", ["udp:192.0.2.7:2223", "2"]) == "OK"
     assert chosen() == {"192.0.2.8:2223"}, "until it answers"
+    table = child.tables.gateways
+    assert table.reason(table.find(b"rtpengine 192.0.2.7:2223")) == b"to be probed"
     media.engines.note("192.0.2.7:2223", False)
     assert chosen() == {"192.0.2.7:2223", "192.0.2.8:2223"}
 
@@ -68,6 +72,14 @@ def test_an_engine_is_switched_off_for_all_workers(child, tmp_path: Path):
     follower.use(engine_sets(MediaSettings(rtpengine=("192.0.2.8",)), {}), "")
     assert chosen() == {"192.0.2.8:2223"}, "a reload has taken the other away"
     assert chosen(3) == set()
+
+
+@pytest.mark.parametrize("of_set", [[], ["3"]])
+def test_what_an_operator_says_of_an_engine_is_newer_than_what_nodes_knew(child, of_set):
+    began_ms = wall_ms()
+    assert Commands(child).call("rtpengine_enable", ["192.0.2.7:2223", "0", *of_set]) == "OK"
+    (fact,) = Destinations(child.tables.destinations, 2, HybridClock()).all(WANTED)
+    assert fact.at_ms >= began_ms
 
 
 def test_workers_follow_what_another_node_was_told_and_ask_who_is_silent(child, tmp_path: Path):

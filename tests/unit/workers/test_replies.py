@@ -46,6 +46,7 @@ from proxy.registrar.tombstones import tombstone_of
 from proxy.routing.auth import subscriber
 from proxy.routing.auth.answer_cache import ABSENT, FOUND, AnswerCache
 from proxy.routing.client.registering import REGISTERED
+from proxy.script_tables import record as script_record
 from proxy.shm import gateway_table, pipe_view, table_ids
 from proxy.shm.changes import READ, READERS
 from proxy.shm.figures import Figures
@@ -98,11 +99,12 @@ dialog.profiles = ["caller"]
 dialog.profiles_no_value = ["all"]
 metrics.counters = ["abroad", "others"]
 trace = { hep = "udp:127.0.0.1:9", longest_seconds = 77 }
-storage = { list_bytes = 4096, urls = ["sqlite:///a.db", "sqlite:///b.db"] }
+storage = { list_bytes = 4096, wait_seconds = 2, urls = ["sqlite:///a.db", "sqlite:///b.db"] }
 auth = { enabled = true, nonces = 100, cache = 100 }
 media.rtpengine = ["192.0.2.7", "192.0.2.8:2223=2", "3 == 192.0.2.7"]
 flood.enabled = true
 tables.kept.seconds = 100
+tables.brief = { seconds = 7, capacity = 100 }
 registrar = { min_expires = 60, default_expires = 90, max_expires = 900, max_contacts = 3 }
 [gateways.trunk.members.north]
 uri = "sip:192.0.2.50"
@@ -146,7 +148,7 @@ INSERT INTO dr_gateways (gwid, address) VALUES ('a', '192.0.2.1');
 INSERT INTO dr_carriers (carrierid, gwlist, attrs) VALUES ('cheap', 'a', 'c=1');
 INSERT INTO dr_carriers (carrierid, gwlist, state) VALUES ('dear', 'a', 1);
 INSERT INTO dr_rules (groupid, prefix, gwlist, attrs)
-    VALUES ('0', '49', '#cheap,a', 'r=1'), ('0', '1', 'a', '');
+    VALUES ('0', '49', '#cheap,a', 'r=1'), ('0', '1', 'a,#dear,#cheap', '');
 """
 DATABASES = """
 policy = "parallel"
@@ -274,6 +276,10 @@ def make_gateways(child: Child) -> None:
         pipe_view.accept(pipes, b"trunk1", node, 1, 2 * node, now_ms)
     for host in ("192.0.2.66", "2001:db8::1", "192.0.2.7", "192.0.2.200"):
         assert bans_of(child).ban(host, 60)
+    # Two nodes have begun one counter, each with a life of its own.
+    parts = tuple(script_record.Part((n, n), 1, (NOW + n) * 1_000, n) for n in (2, 3))
+    counted = script_record.encode(script_record.Record(parts=parts))
+    child.tables.scripts["brief"].commit(b"brief\0calls", 0, counted, 2**31, 1)
 
 
 def make_users(child: Child) -> None:
@@ -316,20 +322,22 @@ def make_users(child: Child) -> None:
         page, place = tables.list_in(number)
         page.publish(place, rows)
     child.tables.subscriptions.commit(b"damaged", 0, b"?", 2**31, 0)
-    for name, left in ((b"104", 600), (b"106", -1)):
+    subscriptions = subscriptions_of(child, HybridClock())
+    for name, left, subscriptions.node in ((b"104", 600, 7), (b"105", 7_200, 2), (b"106", -1, 7)):
         watcher = Binding(b"sip:%b@192.0.2.4" % name, name, 1)
         watcher.instance, watcher.expires = name_of(name, b"t"), NOW + left
         watcher.later = {WATCHER: b"sip:%b@example.com" % name, EVENT: b"dialog"}
-        assert subscriptions_of(child, HybridClock()).put(b"103@example.com", watcher, 1_000)
+        assert subscriptions.put(b"103@example.com", watcher, 1_000)
 
 
 def make_connections(child: Child) -> None:
-    """One by TCP, one by TLS that somebody is registered by, and one that was closed."""
+    """Two by TCP, one by TLS that somebody is registered by, and one that was closed."""
     flows = [FlowTable.create(place, 5) for place in (0, 1)]
     for place, transport in enumerate((TCP, TLS)):
         flows[place].begin()
         phone = address_of(b"192.0.2.%d" % (7 + place), 5060).sockaddr
         flow = flows[place].open(0, 1, transport, place == 0, NOW - 9, phone)
+    flows[0].open(1, 1, TCP, False, NOW - 3, phone)
     flows[1].bind(flow)
     lost = Binding(b"sip:gina@192.0.2.8")
     lost.received, lost.expires = b"192.0.2.8:5060;transport=tls;flow=%x" % (flow + 1), NOW + 60
@@ -455,6 +463,7 @@ def fall_silent(child: Child, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "time", lambda: NOW + len(passed))
     child.clusterer.put = lambda _: True
     child.tables.shards.spread([1])  # and the first place serves no more
+    child.tables.lists.publish(DOMAINS, [])  # once more than the addresses
 
 
 # -- what is read of an answer ---------------------------------------------------------------------
@@ -549,6 +558,10 @@ def answered(child: Child, commands: Commands, line: str) -> Any:
     if name == "GET":
         path, _, asked = params[0].partition("?")
         return figures(child, asked) if path == "/metrics" else page(child, commands, asked)
+    if name == "LATER":  # the same command, so many seconds on
+        with pytest.MonkeyPatch.context() as later:
+            later.setattr(time, "time", lambda: NOW + int(params[0]))
+            return answered(child, commands, line.split(maxsplit=2)[2])
     if name == "POST":
         return press(commands, dict(parse_qsl(params[0]))).decode()
     try:
