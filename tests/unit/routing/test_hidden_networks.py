@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.sip.header_ids import CONTACT, ROUTE
+from proxy.sip.header_ids import CONTACT, RECORD_ROUTE, ROUTE
 from proxy.sip.headers import contact_uri
 from tests.scenarios.flow import Flow
 
@@ -59,16 +59,21 @@ def test_who_is_called_through_a_proxy_is_reached_by_it_after_a_change(
     tmp_path: Path, said: str, routes: list[bytes]
 ) -> None:
     """No record knows it, and the caller's Contact was made before anybody did."""
-    flow = Flow(tmp_path)
+    flow, hers = Flow(tmp_path), [b"<sip:192.0.2.1;lr>", b"<sip:10.0.0.9;lr>"]
     flow.run(["world policy=hides", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
-    flow.run(["invite alice bob", "reply bob 200", "ack alice"])
+    flow.run([f'invite alice bob headers="Record-Route: {b",".join(hers).decode()}"'])
+    flow.run(["reply bob 200", "ack alice"])
     vias = "SIP/2.0/UDP 192.0.2.2:5060;branch=z9hG4bKp, SIP/2.0/UDP 10.0.0.2;branch=z9hG4bKb"
     flow.run([f'dialog bob INVITE contact=sip:bob@10.0.0.2 via="{vias}" headers="{said}"'])
     alice = flow.phones["alice"]
     alice.peer = contact_uri(alice.last("INVITE").headers(CONTACT)[0]).decode()
+    alice.routes = []  # her proxies have taken those away
     flow.run(["reply alice 200", "ack bob", "dialog alice INFO"])
     asked = flow.phones["bob"].last("INFO")
     assert (asked.request_uri, asked.values(ROUTE)) == (b"sip:bob@10.0.0.2", routes)
+    moved = contact_uri(flow.phones["bob"].final_response().header(CONTACT)).decode()
+    flow.run([f"dialog bob INFO uri={moved}"])
+    assert alice.last("INFO").values(ROUTE) == hers
 
 
 def hidden_call(folder: Path, world: str) -> Flow:
@@ -109,10 +114,32 @@ def test_a_refusal_of_ours_moves_nobody(tmp_path: Path) -> None:
     assert (refusal.status, refusal.has(CONTACT)) == (422, False)
 
 
-def test_nobody_has_moved_before_his_offer_is_taken(tmp_path: Path) -> None:
+@pytest.mark.parametrize("status", [180, 300])
+def test_nobody_has_moved_before_his_offer_is_taken(tmp_path: Path, status: int) -> None:
     flow = hidden_call(tmp_path, "hides dialogs=99")
-    flow.run(["dialog alice INVITE contact=sip:new@192.0.2.9", "forget", "reply bob 180"])
+    flow.run(["dialog alice INVITE contact=sip:new@192.0.2.9", "forget", f"reply bob {status}"])
     assert flow.run(["dialog bob INFO"])[-1].startswith("alice <- INFO")
+
+
+def test_a_redirection_says_where_to_and_sets_up_no_route(tmp_path: Path) -> None:
+    flow = hidden_call(tmp_path, "hides")
+    flow.run(['invite alice bob headers="Max-Breadth: 7|Record-Route: <sip:192.0.2.1;lr>"'])
+    assert flow.phones["bob"].last("INVITE").named(b"Max-Breadth") == [b"7"]
+    flow.run(["reply bob 300 contact=sip:carol@example.com"])
+    answer = flow.phones["alice"].final_response()
+    assert (answer.values(CONTACT), answer.has(RECORD_ROUTE)) == (
+        [b"<sip:carol@example.com>"],
+        False,
+    )
+
+
+def test_each_line_names_a_call_as_its_receiver_knows_that(tmp_path: Path) -> None:
+    flow = hidden_call(tmp_path, "hides_all dialogs=99")
+    alice, bob = flow.phones.values()
+    other, call = "other;to-tag=1;from-tag=2", "%s;to-tag=alice1;from-tag=bob"
+    lines = f"Join: {other}|Join: {call % bob.call_id}"
+    flow.run([f'request bob INVITE {bob.peer} headers="{lines}"'])
+    assert alice.last("INVITE").named(b"Join") == [other.encode(), (call % "alice-1").encode()]
 
 
 def test_one_tag_is_not_enough_to_name_a_call(tmp_path: Path) -> None:

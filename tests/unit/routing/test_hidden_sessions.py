@@ -6,7 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from proxy.routing.hiding.timers import wanted, without_timer
+from proxy.dialog.joint import End
+from proxy.limits.bounds import DIALOG_SDP_BYTES
+from proxy.routing.hiding.timers import note_told, wanted, without_timer
 from proxy.sip.header_ids import (
     CONTACT,
     RECORD_ROUTE,
@@ -146,6 +148,10 @@ def test_each_side_is_reminded_of_its_own_session(tmp_path):
     flow.run(["show Session-Expires"])
     assert flow.run(["dialog bob UPDATE"])[-1].endswith(": 600;refresher=uas")
     assert flow.run(["dialog alice UPDATE"])[-1].endswith(": 900;refresher=uas")
+    flow.run(['dialog bob INVITE headers="Supported: timer|Session-Expires: 800"'])
+    flow.run(['reply alice 200 headers="Session-Expires: 500;refresher=uac"'])
+    assert flow.run(["dialog bob UPDATE"])[-1].endswith(": 500;refresher=uac")
+    assert flow.run(["dialog alice UPDATE"])[-1].endswith(": 800;refresher=uas")
 
 
 @pytest.mark.parametrize(("asker", "other"), [("alice", "bob"), ("bob", "alice")])
@@ -164,8 +170,8 @@ def test_our_own_answer_has_the_contact_of_the_other_side(tmp_path, asker, other
 
 
 def test_nobody_hears_how_short_a_session_of_the_other_side_may_be():
-    asked = request(headers="Session-Expires: 600|Min-SE: 90")
-    assert list(without_timer(asked).values()) == [None, None]
+    asked = request(headers="x: 600|Session-Expires: 600|Min-SE: 90|Require: timer|Require: timer")
+    assert list(without_timer(asked).values()) == [None] * 5
 
 
 @pytest.mark.parametrize(
@@ -340,3 +346,12 @@ def test_a_call_that_comes_back_may_keep_the_call_id_that_we_have_given_it(tmp_p
     flow.run([f'invite bob carol call_id={came} from="<sip:alice@example.com>;tag=alice2"'])
     flow.run(["reply carol 200", "ack bob", "bye carol"])
     assert flow.phones["bob"].last("BYE").call_id.decode() == came
+
+
+@pytest.mark.parametrize("size", [0, DIALOG_SDP_BYTES, DIALOG_SDP_BYTES + 1])
+def test_what_a_side_was_told_last_is_kept_for_refreshes_if_there_is_room(tmp_path, size):
+    """A longer one leaves none: the one before it does not hold any more."""
+    flow = calling(tmp_path, "policy=stands_between dialogs=99", "", "body=v=0")
+    call = flow.world.worker.dialogs.open(b"alice-2\0alice2")
+    note_told(call, End(call.key, call.did, b"bob", False), b"x" * size)
+    assert len(call.record().caller.sdp) == {0: 3, DIALOG_SDP_BYTES: size}.get(size, 0)

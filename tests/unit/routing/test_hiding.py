@@ -102,9 +102,10 @@ def test_a_tag_says_whose_it_is_and_in_which_call():
 
 def test_a_tag_without_room_for_another_is_refused():
     hidden = Hidden(b"tb", b"", b"<sip:h;lr;did=1>")
-    assert len(tag_shown(SIGNER, hidden, TO_CALLER, b"x" * 64)) <= 255
+    shown = []
     with pytest.raises(BadMessage, match="too long"):
-        tag_shown(SIGNER, hidden, TO_CALLER, b"x" * 255)
+        shown.extend(tag_shown(SIGNER, hidden, TO_CALLER, b"x" * size) for size in range(150, 255))
+    assert len(shown[-1]) == 255
 
 
 def test_a_tag_that_stands_there_twice_is_shown_twice():

@@ -16,7 +16,7 @@ BOTH_RING = ["reply bob 180", "reply desk 180"]
 TAKEN = 'Reason: SIP;cause=200;text="Call completed elsewhere"'
 
 
-def calling(folder: Path, **options: float) -> Flow:
+def calling(folder: Path, *more: str, **options: float) -> Flow:
     """Bob and his desk are called, and a mailbox if they fail."""
 
     async def policy(request: Request) -> None:
@@ -29,7 +29,7 @@ def calling(folder: Path, **options: float) -> Flow:
 
     flow = Flow(folder)
     flow.run(["world dialogs=100", "phone alice 192.0.2.1:5060", "phone mailbox 192.0.2.9:5060"])
-    flow.run(["registered bob 192.0.2.2:5060", "registered desk 192.0.2.3:5060 user=bob"])
+    flow.run(["registered bob 192.0.2.2:5060", "registered desk 192.0.2.3:5060 user=bob", *more])
     flow.world.core.policy = policy
     flow.world.worker.dialogs.store.rules = DialogRules(node=1, anycast=True)
     flow.run(["invite alice bob call_id=x", "show Reason"])
@@ -116,6 +116,21 @@ def test_who_has_the_call(tmp_path, case, leaves):
     node = 2 if "nobody" in case else 3 if "failed" in case else 1  # whose news are the latest
     worker.dialogs.store.rules = DialogRules(node=node, anycast="shared" not in case)
     assert any("bob <- INVITE" in line for line in flow.wait("0.6")) != leaves
+
+
+@pytest.mark.parametrize("is_dead", [False, True])
+@pytest.mark.parametrize("phone", ["bob", "desk"])
+def test_any_phone_that_rings_for_a_living_node_leaves_it_the_call(tmp_path, phone, is_dead):
+    """A third one is the last that was heard, and here."""
+    flow = calling(tmp_path, "registered third 192.0.2.4:5060 user=bob")
+    flow.run(["reply third 180"])
+    worker, rings = flow.world.worker, flow.phones[phone]
+    call = worker.dialogs.open(b"x\0alice1")
+    call.provisional(parse(rings.reply(180, "INVITE")), b"192.0.2.100:5060", rings.at.reach)
+    if is_dead:
+        worker.calls.take_over(flow.phones["alice"].invite)
+    flow.run(["reply third 486"])
+    assert any("<- INVITE" in line for line in flow.wait("0.6")) == is_dead
 
 
 @pytest.mark.parametrize("ending", ["cancel alice", "reply desk 603"])

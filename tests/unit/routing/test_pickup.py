@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from proxy.routing.dialogs import pickup
+from proxy.sip.header_ids import RECORD_ROUTE
 from proxy.sip.message import Message
 from tests.scenarios.telephone import Telephone
 from workers.testing.fake_worker import Sent, address
@@ -94,10 +95,15 @@ def test_of_the_callers_telephones_it_is_the_one_that_calls(kit):
     assert sent[-1] == f"{ALICE} INVITE sip:alice@{ALICE}"
 
 
+def test_a_caller_whose_registration_has_run_out_is_not_called(kit):
+    kit.advance(3_601), kit.register("sip:bob@example.com", f"sip:bob@{BOB}"), ring(kit)
+    assert pick_up(kit, "sip:carol@example.com", password="secret")[-1] == f"{CAROL} 180 Ringing"
+
+
 def take_from_outside(kit: PolicyKit) -> tuple[Sent, Sent]:
     """Carol's own call rings, and then there is the caller's INVITE."""
     own = {"caller": "sip:carol@example.com", "source": CAROL, "password": "secret"}
-    own["headers"] = {"Record-Route": "<sip:192.0.2.3;lr>"}
+    own["headers"] = {"Record-Route": "<sip:192.0.2.3;lr>, <sip:10.0.0.3;lr>"}
     ringing = kit.request("INVITE", "sip:*8bob@example.com", **own)[-1]
     (invite,) = kit.advance(0.1)
     return ringing, invite
@@ -108,7 +114,7 @@ def test_a_call_from_outside_comes_to_who_takes_it(kit):
     ringing, invite = take_from_outside(kit)
     assert (ringing.to.hostport, ringing.message.status) == (CAROL.encode(), 180)
     assert ringing.header("Contact") == "<sip:*8bob@192.0.2.100:5060>"
-    assert ringing.header("Record-Route") == "<sip:192.0.2.3;lr>"
+    assert ringing.message.values(RECORD_ROUTE) == [b"<sip:192.0.2.3;lr>", b"<sip:10.0.0.3;lr>"]
     assert str(invite) == f"{CAROL} INVITE sip:carol@{CAROL}"
     assert invite.message.call_id == first.message.call_id
     own = ringing.message

@@ -195,7 +195,7 @@ def test_who_answers_from_behind_a_nat_is_reached_there(tmp_path, side, other, b
     flow.run([*before, f"reply {side} 200 UPDATE contact=sip:new@198.51.100.9"])
     (record,) = records(flow.world.dialog_table)
     moved = record.caller if side == "alice" else record.callees[0]
-    assert ringing.callees[0].reached == b"192.0.2.2:5060"
+    assert (ringing.source, ringing.callees[0].reached) == (b"192.0.2.1:5060", b"192.0.2.2:5060")
     assert (moved.contact, moved.reached) == (b"sip:new@198.51.100.9", flow.phones[side].at.reach)
 
 
@@ -203,6 +203,15 @@ def test_who_answers_with_another_port_after_a_death_is_there(flow: Flow) -> Non
     flow.run(["dialog alice UPDATE", "forget"])
     flow.run(["reply bob 200 UPDATE contact=sip:new@192.0.2.2:5060 source=192.0.2.2:5070"])
     assert records(flow.world.dialog_table)[0].callees[0].reached == b""
+
+
+def test_a_redirection_after_a_death_neither_answers_a_call_nor_moves_a_side(flow: Flow) -> None:
+    away = "contact=sip:away@192.0.2.9"
+    flow.run(["dialog alice UPDATE", "forget", f"reply bob 302 UPDATE {away}"])
+    assert records(flow.world.dialog_table)[0].callees[0].contact == b"sip:bob@192.0.2.2:5060"
+    flow.run(["invite alice bob call_id=x", "forget", f"reply bob 300 {away}"])
+    (failed,) = [each for each in records(flow.world.dialog_table) if each.call_id == b"x"]
+    assert (failed.end_words, failed.end_code, failed.answered_ms) == ("Failed", 300, 0)
 
 
 def test_a_call_has_no_route_to_judge_before_it_is_answered(tmp_path: Path) -> None:
@@ -216,8 +225,9 @@ def test_a_phone_that_declines_is_known_by_its_tag(tmp_path: Path) -> None:
     flow = Flow(tmp_path)
     flow.run(["world dialogs=99", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
     flow.run(["registered desk 192.0.2.3:5060 user=bob", "invite alice bob", "reply desk 180"])
-    flow.run(["reply bob 180 contact=sip:line@192.0.2.2:5070", "reply bob 486"])
-    assert flow.run(["calls"])[0] == "alice-1 EARLY | desk EARLY | bob DELETED"
+    flow.run(["reply bob 180 contact=sip:line@192.0.2.2:5070", "reply bob 180 tag=other"])
+    flow.run(["reply bob 486"])
+    assert flow.run(["calls"])[0] == "alice-1 EARLY | desk EARLY | bob DELETED | other DELETED"
 
 
 def test_a_request_that_the_policy_refuses_while_it_rings_ends_no_call(tmp_path: Path) -> None:
@@ -230,9 +240,33 @@ def test_a_request_that_the_policy_refuses_while_it_rings_ends_no_call(tmp_path:
 
 @pytest.mark.parametrize(("side", "other"), [("alice", "bob"), ("bob", "alice")])
 def test_an_answer_after_pings_and_a_death_has_the_number_that_was_asked(flow, side, other):
-    flow.run(["wait 30", "sweep", f"dialog {side} INFO cseq={flow.phones[side].cseq + 1}"])
+    flow.run([f"dialog {side} INFO cseq=25", "wait 30", "sweep", f"dialog {side} INFO"])
     flow.run(["forget", f"reply {other} 200 INFO"])
-    assert flow.phones[side].received[-1].cseq == flow.phones[side].cseq
+    assert (flow.phones[other].last("INFO").cseq, flow.phones[side].received[-1].cseq) == (27, 26)
+
+
+def test_an_ack_after_pings_has_the_number_with_which_its_invite_went_on(flow: Flow) -> None:
+    flow.run(["wait 30", "sweep", "dialog alice INVITE", "reply bob 200", "ack alice"])
+    bob = flow.phones["bob"]
+    assert bob.last("ACK").cseq == bob.last("INVITE").cseq == flow.phones["alice"].cseq + 1
+
+
+def test_a_route_is_mended_with_all_its_proxies_and_is_valid_then(tmp_path: Path) -> None:
+    policy = """
+        if request.in_dialog:
+            request.reply(400, f"{request.fix_route()} {request.validate_dialog().name}")
+        else:
+            request.record_route()
+            request.relay()
+    """
+    flow, proxies = Flow(tmp_path), "Record-Route: <sip:192.0.2.11;lr>, <sip:192.0.2.12;lr>"
+    flow._world = with_policy(tmp_path, policy, profiles=[]).world
+    flow.run(["phone alice 192.0.2.1:5060", "phone bob 192.0.2.2:5060"])
+    flow.run([f'request alice INVITE sip:bob@192.0.2.2 headers="{proxies}"', "reply bob 200"])
+    del flow.phones["bob"].routes[1:]
+    assert flow.run(["dialog bob INFO uri=sip:alice@192.0.2.99"]) == [
+        "bob <- 400 True VALID (INFO)"
+    ]
 
 
 def test_who_has_given_his_password_is_pinged_as_the_policy_says(tmp_path: Path) -> None:
@@ -258,10 +292,12 @@ def test_a_bye_that_finds_no_way_is_sent_again(flow: Flow) -> None:
     assert [each.split()[:3] for each in flow.run(["sweep"])[1:]] == [["bob", "<-", "BYE"]]
 
 
-def test_each_side_gets_its_bye_from_the_listener_that_it_knows(tmp_path: Path) -> None:
-    here, there = "192.0.2.100:5060", "192.0.2.100:5070"
-    flow = Flow(tmp_path)
-    flow.run([f"world dialogs=99 listeners={here},{there}", "registered alice 192.0.2.1:5060"])
+@pytest.mark.parametrize("order", [1, -1])
+def test_each_side_gets_its_bye_from_the_listener_that_it_knows(tmp_path: Path, order: int) -> None:
+    listeners = "192.0.2.100:5060", "192.0.2.100:5070"
+    flow, (here, there) = Flow(tmp_path), listeners[::order]
+    flow.run([f"world dialogs=99 listeners={','.join(listeners)}"])
+    flow.run([f"registered alice 192.0.2.1:5060 to={here}"])
     flow.run([f"registered bob 192.0.2.2:5060 to={there}", "invite alice bob"])
     flow.run(["reply bob 200", "ack alice", "end alice-2"])
     byes = [line.split() for line in flow.run(["sweep"])[1:]]

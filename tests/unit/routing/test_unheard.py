@@ -197,6 +197,12 @@ def test_an_ack_adds_its_callee_only_while_there_is_room(tmp_path, ringing):
     assert [leg[0] for leg in callees(flow)] == tags[:DIALOG_LEGS]
 
 
+def test_a_bye_of_the_callee_names_him_and_has_no_way_to_him(tmp_path):
+    flow = unheard(tmp_path, NAMED)
+    assert flow.run(["elsewhere", "bye bob"])[0].startswith("alice <- BYE")
+    assert [leg[:3] for leg in callees(flow)] == [(b"bob", b"", b"")]
+
+
 def test_no_other_request_says_that_somebody_has_answered(tmp_path):
     flow = unheard(tmp_path, NAMED)
     flow.run(["ack alice", "elsewhere", "dialog alice INFO", "dialog bob UPDATE"])

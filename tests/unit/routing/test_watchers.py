@@ -11,7 +11,9 @@ from proxy.subscriptions import notifier
 from tests.scenarios.flow import Flow
 from tests.scenarios.world import World, address
 from tests.unit.subscriptions.office import DeskPhone, Office
-from tests.unit.subscriptions.test_lamps import answer, ring
+from tests.unit.subscriptions.test_lamps import answer, ring, subscribe_with_password
+from workers.settings.sections import Config
+from workers.testing.policy_kit import Users, guard
 
 
 @pytest.fixture
@@ -80,7 +82,7 @@ def test_who_is_no_colleague_may_not_watch(office, who):
 
 @pytest.mark.parametrize(
     ("asked", "seconds"),
-    [("60", b"60"), ("3601", b"3600"), ("soon", b"3600"), ("0", b"0"), ("9" * 5_000, b"3600")],
+    [("00060", b"60"), ("3601", b"3600"), ("soon", b"3600"), ("0", b"0"), ("9" * 5_000, b"3600")],
     ids=lambda value: value[:5],
 )
 def test_for_how_long_somebody_watches(office, asked, seconds):
@@ -200,3 +202,16 @@ def test_a_refresh_keeps_the_tag_and_the_proxies_of_a_subscription(office):
         assert [(each.status, each.to_tag) for each in again] == [(200, first.to_tag)] * 2
         (watcher,) = subscriptions.of(b"102@example.com")
         assert (watcher.path, watcher.silent) == (route.encode(), False)
+
+
+def test_a_lamp_is_told_with_the_id_that_it_has_chosen(office):
+    """RFC 6665 §8.2.1."""
+    office.subscribe("101", "102", event="presence;id=7"), office.turn(1)
+    assert office.phones["101"].last("NOTIFY").named(b"Event") == [b"presence;id=7"]
+
+
+def test_whom_the_database_does_not_know_exists_while_he_is_registered(office, tmp_path):
+    guard(office.world, Users({"101": "secret"}), Config(), tmp_path)
+    assert subscribe_with_password(office, "102") == 200
+    office.world.wait(3_601)
+    assert subscribe_with_password(office, "103") == 404

@@ -100,7 +100,7 @@ def test_either_side_may_change_the_session(call, method):
     ]
 
 
-@pytest.mark.parametrize("status", [488, 491])
+@pytest.mark.parametrize("status", [300, 491])
 def test_a_refused_offer_is_undone(call, status):
     call.set_up()
     call.ask(call.alice, "INVITE", sdp(4002))
@@ -445,7 +445,7 @@ def test_a_recorded_call_names_its_files(tmp_path):
     assert b"record-call" not in call.engine.commands[1]
     call.ask(call.alice, "INVITE", sdp(4002))
     call.reply(call.bob, 200, "INVITE", sdp(5000))
-    call.engine.says = {"sdp": sdp(15002), "recordings": [b"/rec/\xff.pcap"]}
+    call.engine.says = {"sdp": sdp(15002), "recordings": [b"/rec/1.pcap", b"/rec/\xff.pcap"]}
     call.ask(call.bob, "UPDATE", sdp(5002))
     assert call.ended()["media"]["recording"] == "/rec/1.pcap /rec/\ufffd.pcap"
 
@@ -463,7 +463,9 @@ def test_networks_and_encryption_take_an_offer_for_each_phone(tmp_path):
     for phone, status in ((call.bob, 183), (carol, 200)):
         call.reply(phone, status, "INVITE", sdp(6000))
         assert call.engine.commands[-1][b"via-branch"] == phone.last("INVITE").branch
-    assert call.engine.commands[-1][b"transport-protocol"] == b"RTP/AVP"
+    call.ask(carol, "INVITE", sdp(6002)), call.reply(call.alice, 200, "INVITE", sdp(4002))
+    spoken = [each[b"transport-protocol"] for each in call.engine.commands[-3:]]
+    assert spoken == [b"RTP/AVP", b"RTP/AVP", b"RTP/SAVP"], "each side's, whoever asks"
 
 
 @pytest.mark.parametrize(

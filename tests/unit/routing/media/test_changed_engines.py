@@ -156,7 +156,7 @@ def test_who_was_heard_at_two_engines_is_not_silent(pair):
     call.ask(call.alice, "INVITE", sdp(4004))
     second.failure = b""
     call.reply(call.bob, 200, "INVITE", sdp(5002))
-    first.end = {"tags": {"bob": heard["tags"]["alice2"]}}
+    first.end = {"tags": {"alice2": {}, "bob": heard["tags"]["alice2"]}}
     assert call.ended()["media"] == {"caller": {"packets": 18}, "callee": {"packets": 9}}
     assert first.said()[-1] == "delete alice2", "or it would not say who was heard"
 
@@ -177,12 +177,15 @@ def test_the_callee_is_offered_the_codecs_that_a_policy_names(tmp_path):
     opus = sdp(4000, "a=rtpmap:111 opus/48000/2\r\n").replace("AVP 0", "AVP 111")
     call = Call(Stage(tmp_path, policy), opus)
     call.set_up()
+    call.ask(call.alice, "UPDATE", opus), call.reply(call.bob, 200, "UPDATE", sdp(5000))
+    call.engine.says = {"sdp": sdp(14000)}  # with the codec that the callee is offered
     call.ask(call.alice, "INVITE", opus)
+    call.engine.says = None
     call.reply(call.bob, 200, "INVITE", sdp(5000))
     call.ask(call.bob, "INVITE", sdp(5000))
     wishes = [each.get(b"codec") for each in call.engine.commands]
     alone = {b"mask": [b"all"], b"except": [b"telephone-event"], b"transcode": [b"PCMU", b"PCMA"]}
-    assert wishes == [alone, None, alone, None, {b"transcode": [b"OPUS"]}]
+    assert wishes == [alone, None, alone, None, None, {b"transcode": [b"OPUS"]}]
     (tmp_path / "late").mkdir()
     late = Call(Stage(tmp_path / "late", policy), "")  # the callee makes the offer
     late.begin()
@@ -325,6 +328,7 @@ def test_an_offer_that_no_engine_has_taken_undoes_nothing(tmp_path):
     ("phone", "status", "method", "told"),
     [
         ("bob", 180, "INVITE", []),
+        ("bob", 300, "INVITE", []),
         ("bob", 200, "PRACK", []),
         ("bob", 200, "INVITE", ["answer alice2 bob 5000"]),
         ("dave", 200, "INVITE", []),  # of whose media nothing is known

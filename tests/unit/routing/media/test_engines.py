@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.limits.bounds import MEDIA_QUESTIONS
 from proxy.routing.media.bencode import encoded
 from proxy.routing.media.engines import FAILED, PAID_AT_ONCE, read_answer
@@ -33,6 +34,7 @@ def test_what_is_known_of_an_engine_is_not_noted_again(call):
     member = engines.members[call.engine.name]
     engines.note(member.name, True)
     retry = table.time(member.row, RETRY_AT)
+    assert retry > call.stage.world.worker.wall_ms
     call.stage.wait(5)
     engines.note(member.name, True)
     assert table.time(member.row, RETRY_AT) == retry
@@ -64,6 +66,15 @@ def test_an_engine_that_is_set_aside_gets_no_new_calls(tmp_path):
         call.reply(call.bob, 486, "INVITE")
     assert (len(aside.said()), len(other.said())) == (0, 6)
     assert aside.name in engines.members, "calls that it has go on"
+
+
+def test_engines_share_calls_by_their_weights(tmp_path):
+    stage = Stage(tmp_path, engines=2)
+    engines = stage.world.worker.media.engines
+    weights = zip(engines.members.items(), (1, 9), strict=True)
+    engines.use({0: [Gateway(GatewayEntry(name, "", weight=n), g.row) for (name, g), n in weights]})
+    chosen = [engines.choice(b"call %d" % n).next(0).name for n in range(200)]
+    assert 5 < chosen.count(stage.engine.name) < 40
 
 
 def test_a_call_does_not_wait_where_all_engines_are_set_aside(call):
@@ -243,9 +254,9 @@ def test_what_can_be_an_answer(said, is_sound):
     ],
 )
 def test_figures_that_cannot_be_read_are_left_out(stats, average, found):
-    streams = [{b"flags": [b"RTP"], b"SSRC": 7, b"stats": stats}]
+    streams = [{b"flags": [b"RTP"], b"SSRC": 4711, b"stats": stats}]
     said = {b"tags": {b"alice": {b"medias": [{b"streams": streams}]}}}
-    said[b"SSRC"] = {b"7": {b"average MOS": average}}
+    said[b"SSRC"] = {b"4711": {b"average MOS": average}}
     assert quality_of(said, b"alice").get("caller") == found
 
 

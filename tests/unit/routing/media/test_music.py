@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.routing.media.music import play, stop
+from proxy.routing.media.music import play, played, stop
 from proxy.routing.media.wanted import anchor
 from tests.scenarios.policies import parks, with_registrar
 from tests.unit.routing.media.call import Call
@@ -96,7 +96,9 @@ def test_the_log_says_once_that_an_engine_cannot_play(tmp_path):
     stage.engine.plays = False
     for name in ("one", "two"):
         park(stage, name)
-    assert warned == [(NO_MUSIC, {"engine": stage.engine.name, "reason": b"none"})]
+    played(stage.world.worker.media, "other", {b"result": b"error", b"error-reason": b"none"})
+    engines = stage.engine.name, "other"
+    assert warned == [(NO_MUSIC, {"engine": each, "reason": b"none"}) for each in engines]
 
 
 def test_music_that_cannot_be_stopped_or_gets_no_answer_is_no_refusal(tmp_path):

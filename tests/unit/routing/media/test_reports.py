@@ -176,3 +176,4 @@ def test_what_telephones_say_stands_beside_what_an_engine_has_heard():
     more = {"caller": {"packets": 1, "jitter_ms": 3}}
     assert in_all(known, more) == {"caller": {"packets": 10, "jitter_ms": 3}}
     assert with_found(b"a peer may say anything", {}) == b""
+    assert in_all(b"a peer may say anything", more) == more
