@@ -6,6 +6,7 @@ import gc
 import os
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -20,7 +21,8 @@ settings.register_profile(
 settings.load_profile("sipherd")
 allow_descriptors()  # each worker that a test makes has a dozen files
 gc.set_threshold(50_000)  # else a tenth of the time goes into looking at what is still in use
-os.environ["SSL_CERT_FILE"] = os.devnull  # else each TLS client reads all public authorities first
+if authority := next(Path("/etc/ssl/certs").glob("*.pem"), None):
+    os.environ["SSL_CERT_FILE"] = str(authority)  # else each TLS client reads all of them first
 
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:

@@ -89,13 +89,6 @@ def pem(key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey) -> str:
 Ask = Callable[[PushServices, FakeService], Awaitable[None]]
 
 
-@pytest.fixture(autouse=True)
-def no_authorities(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """None is needed here. This client takes an empty folder of them, but no empty file."""
-    monkeypatch.delenv("SSL_CERT_FILE", raising=False)
-    monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
-
-
 @pytest.fixture(scope="module")
 def keys() -> tuple[ec.EllipticCurvePrivateKey, rsa.RSAPrivateKey]:
     return ec.generate_private_key(ec.SECP256R1()), rsa.generate_private_key(65_537, 2_048)

@@ -10,7 +10,6 @@ import pytest
 from aiohttp import ClientSession
 
 from proxy.routing.questions.http_lookup import PUSH_URL, HttpQuestion
-from tests.unit.workers.test_push_services import no_authorities  # noqa: F401
 from workers.lookups.process import Asker
 from workers.lookups.push_services import PushServices
 from workers.mailbox import Mailbox
