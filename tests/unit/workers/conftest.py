@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import select
 import socket
+import struct
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from loadtests.nodes.servers import wait_for
 from workers.child import Child
 from workers.log_levels import LogLevels
 from workers.logs import Log, LogStyle
@@ -19,6 +21,8 @@ from workers.revision import RevisionBoard
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
 from workers.tables.shared_files import open_tables
+
+SO_TIMESTAMPNS = 35  # asm-generic/socket.h
 
 
 class Lines(list[str]):
@@ -44,6 +48,23 @@ def without_rights() -> Iterator[None]:
         yield
     finally:
         os.seteuid(before)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _times_of_arrival() -> Iterator[None]:
+    """The kernel begins to note them a moment after the first socket has asked for them."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)
+        sock.bind(("127.0.0.1", 0))
+
+        def are_noted() -> bool:
+            sock.sendto(b"", sock.getsockname())
+            sent_ns = time.time_ns()
+            seconds, nanoseconds = struct.unpack("qq", sock.recvmsg(1, 64)[1][0][2])
+            return seconds * 10**9 + nanoseconds <= sent_ns  # else it is the time of reading
+
+        wait_for(are_noted)
+        yield
 
 
 @pytest.fixture
