@@ -69,13 +69,6 @@ _DAY: Final = re.compile(r"([+-]?\d+)?([A-Z]{2})")
 _START: Final = re.compile(r"\d{8}(T\d{6}Z?)?", re.IGNORECASE)
 
 
-class MistakeLog(Protocol):
-    """Where mistakes go."""
-
-    def error(self, event: str, **fields: object) -> None:
-        """Log at level error."""
-
-
 class Source(Protocol):
     """Where the rules are found."""
 
@@ -86,8 +79,7 @@ class Source(Protocol):
 class Recurrences:
     """Keeps up to date in the book of routes which times hold."""
 
-    def __init__(self, log: MistakeLog) -> None:
-        self._log = log
+    def __init__(self) -> None:
         self._book: RouteBook | None = None
         self._times: list[Holds] = []
 

@@ -55,7 +55,7 @@ class GatewayKeeper:
         self._serial = 0
         self._share_at = 0.0
         self._acts = self._reaches = False
-        self._times = Recurrences(child.log)
+        self._times = Recurrences()
         self._registrations = Registrations(child)
 
     def tick(self, now: float, wall_ms: int) -> None:

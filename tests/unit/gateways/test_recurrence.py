@@ -113,6 +113,7 @@ def test_a_recurrence_holds_at_its_times(text, expected):
         ("20260101T080000|||DAILY|20260301T080000", "2026-03-01 08:00", "2026-03-02"),
         ("20260115T080000||P30D|MONTHLY||2", "2026-03-15 08:00", "2026-04-14 08:00"),
         ("20260115T080000||P31D|MONTHLY||2", "2026-03-01", "2026-04-01"),
+        ("20260215T080000||P30D|MONTHLY||2", "2026-02-15 08:00", "2026-03-17 08:00"),
         ("20240615T080000||P365D|YEARLY||2", "2026-06-15 08:00", "2027-06-15 08:00"),
         ("20240615T080000||P366D|YEARLY||2", "2026-01-01", "2027-01-01"),
         ("20260107T080000||P1W|WEEKLY||2", "2026-01-19", "2026-01-26"),
@@ -211,11 +212,13 @@ def test_a_day_that_comes_once_in_28_years(frequency):
 
 
 def test_a_new_book_of_routes_has_times_of_its_own():
-    source: Any = SimpleNamespace(error=print)
-    keeper = Recurrences(source)
+    source: Any = SimpleNamespace()
+    keeper = Recurrences()
     for text, wanted in (("UTC|20440229", True), ("UTC|20440301", False)):
         holds = dict.fromkeys(range(3), not wanted)
         source.book = SimpleNamespace(holds=holds.get, set_holds=holds.__setitem__)
         source.read = {"times": [text, f"!{text}", text]}
+        keeper.look(source, int(LEAP_MONDAY.timestamp()))
+        source.read = None  # they are read once, not each second
         keeper.look(source, int(LEAP_MONDAY.timestamp()))
         assert holds == {0: wanted, 1: not wanted, 2: wanted}

@@ -562,12 +562,12 @@ def test_priorities_of_a_dispatcher_say_only_who_follows(node):
     assert [sets[table].by_turns for table in groups] == [False, False, True]
 
 
-def test_rules_hold_at_their_times(log):
+def test_rules_hold_at_their_times():
     holds = {0: False, 1: True}
     book = SimpleNamespace(holds=holds.__getitem__, set_holds=holds.__setitem__)
     daily = "UTC|20260101T120000||PT2H|DAILY"
     source: Any = SimpleNamespace(book=None, read={"times": [daily, f"!({daily})"]})
-    keeper, found = Recurrences(log), []
+    keeper, found = Recurrences(), []
     keeper.look(source, NOW)
     assert holds == {0: False, 1: True}
     source.book = book
