@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.unit.streams.pki import KINDS, certificate
+from tests.unit.workers.conftest import tokyo  # noqa: F401 - a fixture
 from workers.settings.certificates import DAY_S, CertificateError, Certificates, shake_hands
 from workers.settings.streams import StreamSettings, TlsSettings
 
@@ -152,6 +153,14 @@ def test_we_call_with_the_first_certificate_and_the_ciphers_of_the_file(pki: Pat
     shake_hands(made.servers[0], made.client)  # nobody vouches for the other
 
 
+def test_a_short_key_of_old_phones_serves_if_the_ciphers_allow_it(tmp_path: Path) -> None:
+    both = tmp_path / "both.pem"
+    made = ("-newkey", "rsa:1024", "-nodes", "-subj", "/CN=old.test", "-keyout", "-")
+    both.write_bytes(openssl("req", "-x509", *made))
+    found = Certificates(TlsSettings(certificate=both, ciphers="DEFAULT:@SECLEVEL=0"))
+    assert found.facts[0].names == ("old.test",)
+
+
 def test_what_is_something_else(pki: Path, tmp_path: Path) -> None:
     crt, key = pki / "leaf.crt", pki / "leaf.key"
     locked = ["pkcs8", "-topk8", "-passout", "pass:secret", "-in", key]
@@ -188,9 +197,8 @@ def test_what_is_something_else(pki: Path, tmp_path: Path) -> None:
         (tmp_path / "some").write_bytes(data)
         with pytest.raises(CertificateError, match=reason):
             load(crt, tmp_path / "some")
-    (tmp_path / "both").write_bytes(
-        crt.read_bytes() + key.read_bytes().replace(b"\n", b"\nA: b\n", 1)
-    )
+    by_headers = key.read_bytes().replace(b"\n", b"\nA: b\n", 1)
+    (tmp_path / "both").write_bytes(crt.read_bytes() + by_headers + (pki / "root.crt").read_bytes())
     with pytest.raises(CertificateError, match="both has a password"):
         load(tmp_path / "both", None)
 
@@ -222,6 +230,7 @@ def test_authorities_in_any_form(pki: Path, tmp_path: Path) -> None:
         Certificates(settings)
 
 
+@pytest.mark.usefixtures("tokyo")
 def test_when_it_holds(pki: Path, tmp_path: Path) -> None:
     """A server starts with one that has ended, and says so."""
     again = openssl("x509", "-in", pki / "leaf.crt", "-signkey", pki / "leaf.key", "-days", "0")
@@ -233,7 +242,7 @@ def test_when_it_holds(pki: Path, tmp_path: Path) -> None:
     both = {**more[0], "certificate": pki / "leaf.crt", "more": more}
     two = Certificates(TlsSettings.model_validate(both))
     assert (two.days_left, [*two.remarks(time.time())]) == (0, [*old.remarks(time.time())])
-    begins = 1_800_000_000  # 15 January 2027
+    begins = 1_800_040_000  # 15 January 2027, in Tokyo the 16th
     found.facts[0] = replace(found.facts[0], begins_at=begins, ends_at=begins + 30 * DAY_S)
     for after, said in (
         (-1, ["holds from 2027-01-15 on: phones refuse it until then"]),
@@ -256,6 +265,8 @@ def test_when_it_holds(pki: Path, tmp_path: Path) -> None:
         ("chrome-extension://abcdefghijklmnop", "chrome-extension://abcdefghijklmnop"),
         ("file://", "file://"),
         ("null", "null"),
+        ("NULL", "NULL"),  # case is of no matter
+        ("FILE://", "FILE://"),
         ("ws://localhost:80", "http://localhost"),
         ("ws://localhost:443", "http://localhost:443"),
         ("https://phone.example.com/", "https://phone.example.com"),

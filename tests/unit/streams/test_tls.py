@@ -98,8 +98,10 @@ def test_old_phones_find_the_certificate_that_they_know(
     settings: TlsSettings, ciphers: str
 ) -> None:
     old = client(ciphers, ssl.TLSVersion.TLSv1_2)
-    with harness(transport=TLS, tls=settings) as server, call(server, old) as phone:
-        assert phone.cipher()[0] == ciphers.partition(":")[0]
+    with harness(transport=TLS, tls=settings) as server:
+        for name in (None, "sip.test"):
+            with call(server, old, name) as phone:
+                assert phone.cipher()[0] == ciphers.partition(":")[0]
 
 
 def test_the_oldest_version_is_the_configured_one(settings: TlsSettings) -> None:

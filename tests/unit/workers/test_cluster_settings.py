@@ -65,6 +65,8 @@ def test_what_is_on_is_kept_equal(tmp_path):
     assert cluster_settings(config, config.cluster, (2,)).pace.longest_life_s == 604_800
     shared = loaded(tmp_path, PAIR + '[storage]\nmode = "sql-only"\n')
     assert not shared.replicates("location")
+    cached = '[storage]\nmode = "full-sharing-cachedb-cluster"\nurls = ["redis://h"]'
+    assert loaded(tmp_path, PAIR + cached).replicates("location")
 
 
 @pytest.mark.parametrize(
@@ -106,8 +108,10 @@ def test_times_arrive_in_milliseconds(tmp_path):
 def test_clusters_with_different_contents(tmp_path):
     further = '[[cluster.further]]\nid = 2\nseed = true\ncontents = ["limits"]\n' + PEER
     tags = 'tags = { vip = "backup" }\n'
-    third = f'[[cluster.further]]\nid = 3\ncontents = ["tables"]\ntags.b = "backup"\n{PEER}'
+    third = f'[[cluster.further]]\nid = 3\ncontents = ["tables", "profiles"]\n{PEER}'
+    third += 'tags.b = "backup"\n[dialog]\nenabled = true'
     config = loaded(tmp_path, PAIR + 'contents = ["location"]\n' + tags + further + third)
+    assert hearing_profiles(config) == [3]
     assert all(map(config.replicates, ("location", "limits", "tables")))
     assert (config.cluster.numbers, config.cluster.tag_names) == ((1, 2, 3), ("vip", "b"))
     assert config.contents_of(config.cluster.further[0]) == {"limits"}
@@ -219,7 +223,7 @@ def test_a_sharing_tag_is_one_of_the_cluster(tmp_path):
 
 
 def test_who_has_a_tag_is_told_that_calls_have_none(tmp_path):
-    tags, dialog = 'tags = { vip = "backup" }\n', "[dialog]\nenabled = true\n"
+    tags, dialog = 'tags = { vip = "backup", b = "backup" }\n', "[dialog]\nenabled = true\n"
     (told,) = remarks(loaded(tmp_path, PAIR + tags + dialog))
     assert told.startswith('[dialog] has no sharing_tag, such as "vip": ')
     for text in (PAIR + dialog, PAIR + tags, PAIR + tags + dialog + 'sharing_tag = "vip"\n'):

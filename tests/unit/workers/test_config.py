@@ -18,6 +18,7 @@ from workers.settings.file import load
 from workers.settings.live import fixed, moved
 from workers.settings.node import ListenSettings
 from workers.settings.push import PushSettings
+from workers.settings.routing import default_script
 from workers.settings.sections import Config
 from workers.settings.toml_file import runtime_dir
 from workers.settings.value_types import Endpoint, parse_endpoint
@@ -204,6 +205,12 @@ enabled = true
         "27: [log] level must be 'debug', 'info', 'notice', 'warning' or 'error', not \"loud\"",
         "28: unknown section [dialogue]: perhaps [dialog]",
     ]
+
+
+def test_no_mistake_is_left_out_however_many_there_are(tmp_path):
+    assert (
+        len(mistakes(tmp_path, "".join(f"[tables.t{n}]\nseconds = -1\n" for n in range(30)))) == 30
+    )
 
 
 def test_packages_that_are_missing_are_all_named():
@@ -411,6 +418,13 @@ def test_what_is_no_endpoint(text):
         parse_endpoint(text)
 
 
+def test_an_installed_package_has_the_usual_policy_within_it(tmp_path):
+    assert default_script(tmp_path / "workers") == tmp_path / "conf" / "routing.py"
+    (within := tmp_path / "workers" / "conf" / "routing.py").parent.mkdir(parents=True)
+    within.touch()
+    assert default_script(tmp_path / "workers") == within
+
+
 def test_the_shipped_file_says_the_defaults():
     shipped = tomllib.loads((ROOT / "conf" / "sipherd.toml").read_text())
     defaults = Config()
@@ -469,14 +483,14 @@ def test_what_follows_from_several_settings(tmp_path, text, said, value):
 )
 def test_what_asks_web_servers_switches_their_process_on(tmp_path, monkeypatch, text):
     file = tmp_path / "s.toml"
-    file.write_text(text)
+    file.write_text(f"\n{text}")
     assert "lookups" in [each.role for each in child_specs(load(file))]
     monkeypatch.setattr(extras, "find_spec", lambda name: None)
     with pytest.raises(ConfigError) as caught:
         load(file)
     (mistake,) = caught.value.mistakes
     wanted = f"needs the package aiohttp: {sys.executable} -m pip install 'sipherd[lookups]'"
-    assert f"{text.splitlines()[0]} {wanted}" in mistake
+    assert f":2: {text.splitlines()[0]} {wanted}" in mistake
 
 
 def test_a_key_of_a_push_service_needs_its_packages(tmp_path, monkeypatch):

@@ -69,7 +69,8 @@ FOLLOWED: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] = {
     ("registrar", "short_expires", "raise"): (lambda w: w.registrar.rules.refuse_brief, False),
     ("registrar", "when_full", "replace"): (lambda w: w.registrar.rules.replace_when_full, True),
     ("routing", "answer_seconds", 25): (lambda w: w.answer_time, 25.0),
-    ("routing", "emergency", ("110",)): (lambda w: w.emergency.numbers, [b"110"]),
+    ("routing", "emergency", ("110", "117", "118", "144")): (
+        lambda w: w.emergency.numbers, [b"110", b"117", b"118", b"144"]),
 }
 # fmt: on
 ELSEWHERE = {  # and who follows what no part of a worker does

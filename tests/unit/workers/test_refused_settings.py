@@ -80,6 +80,7 @@ RULES = [
     (TWO + FURTHER + "peers" + peers(64).partition("peers")[2], "10: [cluster] 2: peers: at m", ""),
     (FROM_DATABASE + FURTHER + 'peers = { 2 = "tcp://127.0.0.2" }', "has peers and from_database",
      FROM_DATABASE + FURTHER),
+    (FROM_DATABASE + OTHER, "7: [cluster] has peers and from_database", FROM_DATABASE),
     *((TWO + f'contents = ["{name}"]', f"contents has {name}, but [dialog] is not enabled",
        TWO + f'contents = ["{name}"]\n' + CALLS)
       for name in ("dialogs", "subscriptions", "profiles")),
@@ -221,6 +222,7 @@ RULES = [
     ("[storage]\nurls = [5]", "must be text in quotes", URLS),
     ('[storage]\nurls = ["sqlite:///a", "sqlite:///a"]', "names a database twice", URLS),
     (SQL_ONLY + 'policy = "parallel"', "keeps nothing to bring", URLS + 'policy = "parallel"'),
+    (SQL_ONLY + 'policy = "any"', "policy must be", SQL_ONLY + 'policy = "round-robin"'),
     (URLS + 'mode = "full-sharing-cachedb-cluster"', "needs a key-value store", URLS),
     (REDIS + 'mode = "sql-only"', "mode sql-only needs SQL: with redis:// every", REDIS),
     (REDIS.replace("['", "['sqlite:///a', '") + 'mode = "sql-only"', "sql-only needs SQL", REDIS),

@@ -1,5 +1,6 @@
 """What the registrar's rules take from the machine."""
 
+import random
 import socket
 from types import SimpleNamespace
 
@@ -37,6 +38,7 @@ def test_it_serves_all_names_and_addresses_by_which_others_know_it(child, tmp_pa
     assert [each.port for each in advertised_of(child)] == [5080, 5060, 5061, 5061]
     assert hosts_of(child) == [b"node-1", b"sip1.example.com", b"sip1", b"public.example.com"]
     assert b"sip3" not in read_hosts(str(hosts))
+    assert rules_of(child).uniform is random.random, "so that phones do not come back together"
     domains = rules_of(child).domains
     for host in (b"sip1", b"192.0.2.5", b"203.0.113.5", b"192.0.2.6", b"203.0.113.7"):
         assert domains.home_of(host) == b"example.com"

@@ -186,6 +186,7 @@ async def on_request(request):
             "one",
         ),
         ("(user := guard and is_allowed(request))", "is_allowed"),
+        ("def ask():\n        return guard and (is_allowed(1) if guard else 0)\n    ask()", "ask"),
         ("user = request.authorize()\n    print(user)\n    user.name", "request.authorize"),
         ("(user := is_allowed(request)) if request.is_from_us else None", "is_allowed"),
         ("async def later():\n        return 1\n    later()", "later"),
@@ -220,6 +221,8 @@ def refuse(file: Path) -> None:
         "    way = request.relay()\n    await request.sleep(5)\n    if way.status:\n        return",
         "request.values['asked'] = request.http_get('http://x/')",
         "way = request.relay()",
+        "way = request.relay()\n    async def later():\n        await request.sleep(1)\n"
+        "        print(way.status)\n    request.values['later'] = later",
         "asked = request.authorize()\n    print(asked)",
         "async def pages():\n        yield 1\n    await pages().asend(None)",
         "asked = request.is_from_us and request.authorize()\n    if asked:\n        await asked",
@@ -249,8 +252,8 @@ def test_what_functions_hand_on_to_each_other(tmp_path):
         tmp_path,
         "from functools import lru_cache\n"
         "async def on_request(request):\n    first(request)\n"
-        "def first(asked):\n    second(asked)\n"
-        "def second(asked):\n    asked.lokup()\n"
+        "def first(asked):\n    (lambda: second(asked))()\n"
+        "def second(asked):\n    asked.lokup(), second(asked)\n"
         "@lru_cache(5)\ndef of_another(request, user: str):\n    return request.upper()\n"
         "class Guard:\n    async def admits(self, request):\n        self.knows(request)\n"
         "    async def knows(self, request):\n        Guard.waits(request)\n"
@@ -354,6 +357,27 @@ def test_modules_that_the_script_imports(tmp_path, monkeypatch):
         "4: nobody awaits is_paid(): write `await is_paid(...)`.",
         "6: nobody awaits house_rules.is_paid(): write `await house_rules.is_paid(...)`.",
     ]
+
+
+def test_each_of_many_modules_is_read_by_its_own_names(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    names = {"house_a": "hide", "house_b": "park", "house_c": "change_from"}
+    for name, call in names.items():
+        (tmp_path / f"{name}.py").write_text(
+            "class Guard:\n    async def admits(self, request: 'Request'):\n"
+            "        self.knows(request.must_authenticate and await request.authorize())\n"
+            f"    async def knows(self, user):\n        user.{call}()\n",
+            encoding="utf-8-sig",
+        )
+    file = written(tmp_path, f"import {', '.join(names)}\nasync def on_request(request): pass\n")
+    try:
+        told, script = slips(file, Config()), load_policy(file)
+    finally:
+        for name in names:
+            del sys.modules[name]
+    nobody = "nobody awaits self.knows(): write `await self.knows(...)`."
+    assert told == [f"{tmp_path / name}.py:3: {nobody}" for name in names]
+    assert (script.hides, script.transfers, script.renames) == (True, True, True)
 
 
 @pytest.mark.parametrize(
@@ -564,11 +588,19 @@ def test_what_may_be_there_is_not_a_slip(tmp_path):
         "def load():\n    global table\n    table = {}\n"
         "def newer():\n    try:\n        return fancy\n    except NameError:\n        return None\n"
         "async def on_request(request: Request, more=None):\n"
-        "    load(), newer(), table, __file__\n"
+        "    load(), newer(), table, __file__, _HERE\n"
         "    if hasattr(request, 'invite_all'):\n        request.invite_all()\n"
-        "def of_another(request: Request):\n    request = str(request)\n    return request.x()\n",
+        "def of_another(request: Request):\n    request = str(request)\n    return request.x()\n"
+        "_HERE = __file__\n",
     )
-    assert slips(file) == []
+    assert (slips(file), load_policy(file).namespace["_HERE"]) == ([], str(file))
+
+
+def test_every_slip_is_told_and_why_a_script_cannot_be_read(tmp_path):
+    file = written(tmp_path, "async def on_request(request):\n" + "    request.qq\n" * 30)
+    assert slips(file) == [f"{line}: a request has no `qq`." for line in range(2, 32)]
+    with pytest.raises(ConfigError, match="cannot be read: Is a directory"):
+        compile_script(tmp_path)
 
 
 def test_a_reload_refuses_what_is_new_and_keeps_what_serves(tmp_path):
@@ -607,7 +639,7 @@ def test_a_reload_refuses_settings_that_the_script_needs(tmp_path):
 
 BELOW = """\
 import asyncio, sqlite3, subprocess, time, urllib.request
-from proxy.sip.header_ids import USER_AGENT
+from proxy.sip.header_ids import USER_AGENT; from asyncio import sleep
 VOICEMAIL, CLOSED, BARRED = "100", ("1", "2"), frozenset("9")
 MIXED, BLOCKED = ("1", b"1"), ["100"]  # which may become others
 async def on_request(request):
@@ -720,6 +752,12 @@ def test_what_the_parts_of_a_request_do_not_have(text, told, tmp_path):
             "open() holds up all calls of the worker: read files at the top of the script.",
         ),
         ("request.is_for_us()", "`request.is_for_us` is no method: leave out the `()`."),
+        ("request.peer_names()", "`request.peer_names` is no method: leave out the `()`."),
+        ("request.gateway.weight()", "`request.gateway.weight` is no method: leave out the `()`."),
+        (
+            "await sleep(3)",
+            "asyncio does not run here, and sleep() never ends: write `await request.sleep(3)`.",
+        ),
         ("request.reply('404')", "`request.reply` takes a number as `status`: write 404."),
         (
             "await request.relay(b'sip:x')",
@@ -784,6 +822,8 @@ def test_what_no_case_matches(tmp_path):
         "request.send_request(*['OPTIONS', 'sip:a']), request.reply(**{'status': 404})",
         "request.message.header(USER_AGENT) == b'x'",
         "request.source.host.decode() + ':5060'",
+        "(await request.http_get('http://x')).json().get('to'), number.lower.__name__",
+        "request.worker.resolve(number, 0, b'', print)",
     ],
 )
 def test_nobody_is_alarmed_without_need(text, tmp_path):
@@ -804,7 +844,7 @@ def test_a_policy_serves_on_when_its_file_is_another_or_has_gone(tmp_path):
 def test_who_parks_callers_is_told_that_they_hear_nothing(tmp_path):
     file, script = tmp_path / "sipherd.toml", tmp_path / "policy.py"
     script.write_text(
-        "async def on_request(request):\n    request.anchor_media()\n    request.park('701')\n"
+        "async def on_request(r):\n    r.anchor_media(caller='a')\n    r.park('701')\n"
     )
     settings = '[storage]\nurls = ["sqlite:///x.db"]\n[dialog]\nenabled = true\n'
     told = []
