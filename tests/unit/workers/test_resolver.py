@@ -102,7 +102,8 @@ class Loop:
         self.server = server
         self.epoll = select.epoll()
         self.epoll.register(server.socket, select.EPOLLIN)
-        self.watched: set[int] = set()
+        self.watched: dict[int, tuple[bool, bool]] = {}
+        self.has_wanted_to_write = False
         self.clock = Clock()
         self.found: list[Located] = []
         settings = {"timeout": 0.05, "tries": 1, "deadline": 30.0, "hosts_file": NO_FILE} | settings
@@ -120,13 +121,15 @@ class Loop:
         events = select.EPOLLIN * readable | select.EPOLLOUT * writable
         if not events:
             self.epoll.unregister(fd)
-            self.watched.discard(fd)
+            del self.watched[fd]
         elif fd in self.watched:
             self.epoll.modify(fd, events)
         else:
             self.epoll.register(fd, events)
-            self.watched.add(fd)
-        assert set(self.resolver.fds()) == self.watched
+        if events:
+            self.watched[fd] = readable, writable
+            self.has_wanted_to_write |= writable
+        assert self.resolver.fds() == self.watched
 
     def tick(self) -> None:
         ready = self.epoll.poll(0.05)
@@ -329,6 +332,7 @@ def test_an_answer_that_is_too_long_for_a_datagram_comes_by_tcp(make_loop, serve
     with socket.create_server(server.socket.getsockname()) as listener:
         loop.resolver.resolve(b"h.example", 5060, b"", loop.found.append)
         wait_for(listener)
+        assert loop.has_wanted_to_write, "the question goes out as soon as the connection stands"
         with listener.accept()[0] as there:
             wait_for(there)
             answer = server.answer(there.recv(4_096)[2:], by_tcp=True)
@@ -444,6 +448,7 @@ def test_no_question_for_what_is_known(server, tmp_path, make_loop):
         (b"sbc", [b"192.0.2.9:5060", b"[2001:db8::9]:5060"]),
         (b"SBC.lan", [b"192.0.2.9:5060"]),
         (b"not a name", []),
+        (b"hidden.onion", []),  # RFC 7686 §2
     ):
         found: list[Located] = []
         loop.resolver.resolve(host, 0, b"", found.append)
@@ -495,6 +500,7 @@ def test_other_name_servers_are_noticed_and_asked_what_is_open(
     def channel(**options: Any) -> Any:
         """One that reads our file: pycares forgets the path of another before c-ares opens it."""
         host, port = conf.read_text().split()[1].split(":") if conf.exists() else ("", "53")
+        assert options["timeout"] == 20.0
         options |= {"servers": [host], "udp_port": int(port)}
         return Channel(**options)
 
@@ -538,7 +544,7 @@ def test_closing_answers_everybody_and_lets_go_of_the_sockets(server, make_loop)
     loop.resolver.close()
     assert len(loop.found) == 5
     assert all(located.failure for located in loop.found)
-    assert (loop.watched, loop.resolver.outstanding) == (set(), 0)
+    assert (loop.watched, loop.resolver.outstanding) == ({}, 0)
     loop.resolver.resolve(b"h.example", 5060, b"", loop.found.append)
     assert [located.failure != "" for located in loop.found] == [True] * 6, "at once"
     assert loop.resolver.refused == 1

@@ -54,7 +54,9 @@ def test_status_codes():
     assert code_of(b"SIP/2.0 699 X\r\n") == 699
     for data in (b"SIP/2.0 200", b"SIP/2.0 700 X", b"SIP/2.0 099 X", b"SUBSCRIBE sip:aaa", b""):
         assert code_of(data) == 0
-    assert code_of(b"SIP-2.0 200 OK") == code_of(b"SIP/2.0x200 OK") == 0
+    assert (
+        code_of(b"SIP-2.0 200 OK") == code_of(b"SIP/2.0x200 OK") == code_of(b"SIX/2.0 200 OK") == 0
+    )
     assert code_of(b"SIP/2.0 \xff\x00\xff    ") == 0
 
 

@@ -63,7 +63,7 @@ from workers.settings.routing import ResolverSettings as Settings
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.tables.shared_files import open_tables
-from workers.tables.users import ADDRESSES, DOMAINS
+from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS
 from workers.testing.fake_worker import FakeWorker
 from workers.udp.authentication import ROWS_OF_A_STEP, access_of
 from workers.udp.event_loop import IDLE_SECONDS
@@ -508,14 +508,18 @@ def test_a_phone_that_rang_for_a_dead_worker_rings_for_nobody(child, tmp_path):
         ann = Telephone("ann", Address.parse(b"127.0.0.1", office.phone.getsockname()[1]))
         office.ask(ann.register())
         names = (f"call-{n}" for n in range(99))
-        ours = next(n for n in names if owner_of(child, hash_call_id(n.encode())) == child.index)
-        ann.received += office.ask(ann.request("INVITE", ann.aor, call_id=ours))
-        office.ask(ann.reply(180, "INVITE"))
-        row = Row(int(time.time()) + 60, 7, 2**31 - 1, 0, ann.at.sockaddr, ann.invite.data)
-        assert office.worker.kept._write(b"%016d" % 0, row.binding())
+        ours = (n for n in names if owner_of(child, hash_call_id(n.encode())) == child.index)
+        invites = []
+        for number in range(2):
+            ann.received += office.ask(ann.request("INVITE", ann.aor, call_id=next(ours)))
+            office.ask(ann.reply(180, "INVITE"))
+            row = Row(int(time.time()) + 60, 7, 2**31 - 1, 0, ann.at.sockaddr, ann.invite.data)
+            assert office.worker.kept._write(b"%016d" % number, row.binding())
+            invites.append(ann.invite)
         Inheritance(child, office.worker.loop.core, office.worker.kept).take()
-        dialog = office.worker.worker.dialogs.of_invite(ann.invite, ann.invite.branch)
-        assert [leg.flags & LEG_LOST for leg in dialog.record().callees] == [LEG_LOST]
+        for invite in invites:
+            dialog = office.worker.worker.dialogs.of_invite(invite, invite.branch)
+            assert [leg.flags & LEG_LOST for leg in dialog.record().callees] == [LEG_LOST]
         assert office.worker.worker.calls.joints.resume.func is resume, "and transfers go on"
 
 
@@ -592,9 +596,14 @@ def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
 def test_a_worker_of_a_cluster_knows_other_sites_and_who_else_has_its_address(child, tmp_path):
     cluster = {"bind": "tcp://127.0.0.1", "peers": {3: "tcp://127.0.0.3"}, "insecure": True}
     cluster |= {"anycast": True, "homes": {"10.0.0.10": [7], "10.1.0.10": [3]}}
+    far = {"id": 2, "contents": [], "homes": {"10.2.0.10": [4, 5], "10.3.0.10": [6]}}
+    cluster["further"] = [far | {"peers": {n: f"tcp://127.0.0.{n}" for n in (4, 5, 6)}}]
+    others = {node: b"10.%d.0.10:5060" % site for node, site in ((3, 1), (4, 2), (5, 2), (6, 3))}
     with office_with(child, tmp_path / "own", 2, cluster=cluster, tables={"kept": {}}) as office:
         worker, sockets = office.worker.worker, office.worker.loop.sockets
-        assert (worker.homes.others, [*worker.toolbox.tables]) == ({3: b"10.1.0.10:5060"}, ["kept"])
+        assert (worker.homes.own, worker.homes.others) == (b"10.0.0.10:5060", others)
+        assert [*worker.toolbox.tables] == ["kept"]
+        assert worker.toolbox.tables["kept"]._writer.node == 7, "other nodes know who wrote it"
         assert [each.siblings.tell for each in sockets] == [worker.tell_nodes] * 2
         assert wakes_only_one(office.worker.poller, sockets[1].fd)
         assert worker.nat_pings.cluster is child.tables.cluster is not None
@@ -636,12 +645,14 @@ def test_a_web_servers_answer_finds_the_worker_and_the_question(child, tmp_path)
 
 
 def test_users_are_asked_for_at_the_database_and_all_other_workers_are_told(child, tmp_path):
-    storage, asked = {"urls": ["sqlite:///x.db"]}, []
-    with office_with(child, tmp_path / "own", storage=storage, auth={"enabled": True}) as office:
+    sections, asked = {"storage": {"urls": ["sqlite:///x.db"]}, "workers": {"udp": 3}}, []
+    auth = {"enabled": True, "nonce_lifetime": 77}
+    with office_with(child, tmp_path / "own", auth=auth, **sections) as office:
         worker, child.index = office.worker.worker, 1
         child.tables.access.lists.publish(DOMAINS, [[b"new.example", None, b"0"]])
         access_of(child, worker, lambda kind, fields, pending: asked.append((kind, fields)))
         assert worker.identity.domains.serves(b"new.example"), "from the start"
+        assert worker.authentication.nonces.lifetime_ms == 77_000
         for kind in (SUBSCRIBER, ALIAS, URIS):
             worker.user_lookup.ask(kind, [kind], Pending())
         assert asked == [
@@ -650,7 +661,14 @@ def test_users_are_asked_for_at_the_database_and_all_other_workers_are_told(chil
             (Kind.URIS, [URIS]),
         ]
         worker.user_lookup.tell(b"news")
-        assert [len(child.tables.inbox(place).pop(9)) for place in (0, 1)] == [1, 0]
+        assert [len(child.tables.inbox(place).pop(9)) for place in range(3)] == [1, 0, 1]
+
+
+def test_an_answer_to_the_ping_of_another_worker_is_told_to_all_others(child, tmp_path):
+    with office_with(child, tmp_path / "own", workers={"udp": 3}) as office:
+        office.worker.loop.dispatch.pongs = [200 << 32 | 7]
+        office.worker.loop.take()
+        assert [len(child.tables.inbox(place).pop(9)) for place in range(3)] == [0, 1, 1]
 
 
 def test_a_reload_forgets_no_domain_of_the_database(child, tmp_path):
@@ -672,6 +690,19 @@ def test_a_reload_forgets_no_domain_of_the_database(child, tmp_path):
         child.tables.access.lists.publish(DOMAINS, [])
         office.worker.loop.let_time_pass(worker.now + 2.0)
         assert not worker.identity.domains.serves(b"new.example"), "it looks each second"
+
+
+def test_an_address_is_trusted_no_more_when_the_last_row_of_its_table_has_gone(child, tmp_path):
+    """Though the dialplan has been just as empty all along."""
+    storage, groups = {"urls": ["sqlite:///x.db"]}, []
+    with office_with(child, tmp_path / "own", storage=storage, auth={"enabled": True}) as office:
+        page, place = child.tables.access.list_in(DIALPLAN)
+        page.publish(place, [])
+        for rows in ([[b"4", b"192.0.2.9", b"32", b"0", b"any", None, None]], []):
+            child.tables.access.lists.publish(ADDRESSES, rows)
+            office.worker.access.refresh()
+            groups.append(office.worker.worker.addresses.group_of("192.0.2.9", 5060))
+    assert groups == [4, -1]
 
 
 def test_no_reload_offers_a_hash_that_no_user_has(child, tmp_path):

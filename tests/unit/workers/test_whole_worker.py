@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import select
 import socket
@@ -28,6 +29,8 @@ from proxy.tracing.traces import PAGE, Trace, encode
 from proxy.transaction.layer import TransactionUser
 from tests.scenarios.telephone import Telephone
 from tests.unit.dialog.calling import invite, response
+from tests.unit.workers.test_live_settings import with_one
+from tests.unit.workers.test_priority import process
 from workers.child import Child
 from workers.control.commands.tracked import want_end
 from workers.internal_messages import InternalMessage, send_internal
@@ -40,7 +43,7 @@ from workers.settings.streams import StreamSettings
 from workers.tables.streams import StreamTables
 from workers.udp.event_loop import IDLE_SECONDS
 from workers.udp.lifecycle import OPEN_S, refusing
-from workers.udp.process import UdpWorker
+from workers.udp.process import UdpWorker, run
 from workers.udp.socket_filter import attach, program
 
 BYE = (
@@ -178,6 +181,21 @@ def test_it_serves_until_it_is_told_to_leave_or_its_supervisor_is_gone(office, i
     found = child.tables.location.count, office.counted(ids.DNS_QUERIES)
     assert found == ((200, 2) if is_told else (0, 0))
     assert worker.lifecycle.bell.poll(0) == [] or not is_told, "else it would never sleep again"
+
+
+def test_its_process_is_up_behind_the_database_and_runs_without_the_collector(office, monkeypatch):
+    child, steps = office.child, []
+    child.config = with_one(child.config, "workers", "memory_mb", 16_000)
+    monkeypatch.setattr("workers.udp.process.await_storage", steps.append)
+    child._ready = lambda: steps.append((gc.isenabled(), gc.get_freeze_count() > 0))
+    office.places.order(0, WorkerCommand.LEAVE)
+
+    def act() -> None:
+        gc.unfreeze(), gc.enable()
+        assert (run(child), steps) == (0, [child, (False, True)])
+
+    with process(act) as pid:
+        assert os.sched_getscheduler(pid) == os.SCHED_BATCH
 
 
 def test_who_is_told_to_leave_before_it_serves_answers_nobody(office):
@@ -372,6 +390,19 @@ def test_whatever_a_policy_says_holds_and_the_one_before_is_let_go(office, tmp_p
     assert (before, office.worker.old_scripts) == ({}, [])
 
 
+def test_each_policy_that_calls_still_run_by_is_let_go_after_them(office):
+    worker, calls, names = office.worker, [], []
+    for _ in range(2):
+        calls.append(worker.script.on_request(None))
+        names.append(worker.script.namespace)
+        office.child.prepare(office.child)()
+    for second, left in enumerate(([True, True], [True, False], [False, False]), 1):
+        worker.loop.let_time_pass(worker.worker.now + 2.0 * second)
+        assert [*map(bool, names)] == left
+        if calls:
+            calls.pop().close()
+
+
 def test_who_is_to_stop_refuses_what_is_new_and_says_when_it_has_no_more(office):
     office.order(WorkerCommand.SERVE)
     assert office.ask()
@@ -518,6 +549,8 @@ def test_what_the_kernel_drops_after_a_hand_over_is_counted_by_others(office):
 
     with socket.socket(fileno=os.dup(office.child.sockets[0][0])) as ours:
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
+    office.places.note_drops(0, 0)  # by one who died before anything was dropped
+    overflow()
     office.order(WorkerCommand.SERVE)
     dropped = overflow()
     office.order(WorkerCommand.DRAIN)
