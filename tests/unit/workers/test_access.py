@@ -272,7 +272,8 @@ def test_who_serves_takes_a_long_list_over_in_steps_and_once(
     worker.lists.load_at = dict.fromkeys(LIST_KINDS, float("inf"))
     good = [b"4", b"192.0.2.9", b"32", b"0", b"any", None, None]
     bad = [b"4", b"nowhere", b"32", b"0", b"any", None, None]
-    tables.lists.publish(ADDRESSES, [good, bad, bad])
+    tables.lists.publish(ADDRESSES, [good, bad, bad, bad])
+    monkeypatch.setattr("proxy.routing.auth.address_groups.TOLD", 2)
     monkeypatch.setattr("proxy.routing.auth.address_groups.ROWS_AT_ONCE", 1)
     for _ in range(2):
         worker.lists.tick()
@@ -282,7 +283,7 @@ def test_who_serves_takes_a_long_list_over_in_steps_and_once(
     assert [*groups, worker.world.worker.addresses.group_of("192.0.2.9", 5060)] == [-1, -1, 4]
     *each, all_of_them = (line.partition("]: ")[2] for line in lines if "ignored" in line)
     assert ["nowhere" in line for line in each] == [True, True]
-    assert all_of_them == "rows ignored table=address rows=2\n"
+    assert all_of_them == "rows ignored table=address rows=3\n"
 
 
 @pytest.mark.parametrize("lacking", list(LIST_KINDS))

@@ -251,16 +251,17 @@ def test_other_nodes_hear_of_an_answered_call_and_so_many_others_are_known(
     child.clusterer = Mailbox.open(4_096)
     table = DialogTable.create(str(tmp_path / "dialogs"), 64, seed=7)
     profiles = Profiles(ProfileTable.create(None, 16, 64), (), ())
-    store = DialogStore(table, profiles, DialogRules(), HybridClock(), None)
+    store = DialogStore(table, profiles, DialogRules(node=7), HybridClock(), None)
     for name in b"abcd":
         record = DialogRecord(b"%c\0a" % name, from_uri=b"sip:" + ALICE, to_uri=b"sip:" + BOB)
         record.created_ms = record.ended_ms = NOW * 1_000
-        record.source = b"203.0.113.8:5060"
+        record.source, record.owner = b"203.0.113.8:5060", 7
         record.answered_ms, record.state = NOW * 1_000 * (name == ord("d")), DialogState.DELETED
         assert table.commit(record.key, 0, encode(record), NOW, units_of(record.state))
     for name in b"abacbcad":
         keeper.keep_call(store, b"%c\0a" % name)
-    assert b"".join(Event.decode(each[1:]).call_id for each in child.clusterer.take(9)) == b"abcad"
+    heard = [Event.decode(each[1:]) for each in child.clusterer.take(9)]
+    assert [(each.call_id, each.node) for each in heard] == [(b"%c" % name, 7) for name in b"abcad"]
     record = decode(b"a\0a", store.read(b"a\0a")[0])
     record.created_ms += 1  # the same phone tries again
     assert table.commit(record.key, store.read(record.key)[1], encode(record), NOW, 0)
