@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from proxy.sip.header_ids import CONTACT
 from tests.scenarios.flow import Flow
 
 POLICIES = {  # and who knows another Call-ID than the caller's
@@ -78,6 +79,9 @@ def test_blind(tmp_path: Path, policy: str) -> None:
     assert len(known(flow, "carol")) == 1
     assert known(flow, "carol").isdisjoint(known(flow, "bob"))
     assert ("x" not in known(flow, "carol")) == ("carol" in POLICIES[policy])
+    if "carol" in POLICIES[policy]:
+        asked = (flow.phones["carol"].last(method) for method in ("INVITE", "INFO"))
+        assert len({each.header(CONTACT) for each in asked}) == 1, "that of her own call"
 
 
 def test_who_moves_in_his_answer_gets_the_ack_with_the_number_that_he_knows(tmp_path: Path) -> None:

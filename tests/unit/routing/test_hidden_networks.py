@@ -88,7 +88,9 @@ def test_nothing_slips_through_in_an_unusual_message(tmp_path: Path, world: str)
     """Empty lines before it, bytes behind it, two Contacts, and a Route of the sender's own."""
     flow = hidden_call(tmp_path, world)
     alice, bob = flow.phones["alice"], flow.phones["bob"]
-    lines = "Route: <sip:192.0.2.77;lr>|Contact: <sip:alice@192.0.2.1:5070>"
+    lines = (
+        "Route: <sip:192.0.2.77;lr>|Route: <sip:192.0.2.78;lr>|Contact: <sip:alice@192.0.2.1:5070>"
+    )
     flow.deliver(alice, b"\r\n" + alice.in_dialog("INFO", headers=lines, body="1") + b"192.0.2.1:")
     asked = bob.last("INFO")
     assert (asked.request_uri, asked.values(ROUTE)) == (b"sip:bob@192.0.2.2:5060", [])
@@ -123,9 +125,10 @@ def test_nobody_has_moved_before_his_offer_is_taken(tmp_path: Path, status: int)
 
 def test_a_redirection_says_where_to_and_sets_up_no_route(tmp_path: Path) -> None:
     flow = hidden_call(tmp_path, "hides")
-    flow.run(['invite alice bob headers="Max-Breadth: 7|Record-Route: <sip:192.0.2.1;lr>"'])
-    assert flow.phones["bob"].last("INVITE").named(b"Max-Breadth") == [b"7"]
-    flow.run(["reply bob 300 contact=sip:carol@example.com"])
+    flow.run(["registered desk 192.0.2.3:5060 user=bob"])
+    flow.run(['invite alice bob headers="Max-Breadth: 8|Record-Route: <sip:192.0.2.1;lr>"'])
+    assert flow.phones["bob"].last("INVITE").named(b"Max-Breadth") == [b"4"]
+    flow.run(["reply desk 486", "reply bob 300 contact=sip:carol@example.com"])
     answer = flow.phones["alice"].final_response()
     assert (answer.values(CONTACT), answer.has(RECORD_ROUTE)) == (
         [b"<sip:carol@example.com>"],
@@ -140,6 +143,21 @@ def test_each_line_names_a_call_as_its_receiver_knows_that(tmp_path: Path) -> No
     lines = f"Join: {other}|Join: {call % bob.call_id}"
     flow.run([f'request bob INVITE {bob.peer} headers="{lines}"'])
     assert alice.last("INVITE").named(b"Join") == [other.encode(), (call % "alice-1").encode()]
+
+
+def test_a_caller_may_have_a_call_id_that_we_have_made(tmp_path: Path) -> None:
+    flow = hidden_call(tmp_path, "hides_all")
+    alice, bob = flow.phones.values()
+    flow.run([f"invite alice bob call_id={bob.call_id}", "reply bob 200", "ack alice", "bye alice"])
+    assert bob.last("BYE").call_id == bob.last("INVITE").call_id != alice.call_id.encode()
+
+
+def test_who_moves_in_the_second_call_under_one_name_is_known_after_a_death(tmp_path: Path) -> None:
+    flow = hidden_call(tmp_path, "hides dialogs=99")
+    names = 'call_id=alice-1 from="<sip:alice@example.com>;tag=alice1"'
+    flow.run([f"invite alice bob {names}", "reply bob 200 tag=second", "ack alice"])
+    flow.run(["dialog alice UPDATE contact=sip:new@192.0.2.1", "forget", "reply bob 200 UPDATE"])
+    assert flow.run(["dialog bob INFO"])[-1].startswith("alice <- INFO sip:new@")
 
 
 def test_one_tag_is_not_enough_to_name_a_call(tmp_path: Path) -> None:

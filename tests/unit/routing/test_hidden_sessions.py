@@ -112,7 +112,7 @@ def test_a_refresh_of_ours_leaves_the_session_as_it_is(tmp_path, allow, method):
         ("Session-Expires: 600|Supported: timer", b""),
         ("Session-Expires: 600|Supported: 100rel", b"INVITE"),  # a proxy wants it for him
         ("Session-Expires: 600;refresher=uas|Supported: timer", b"INVITE"),
-        ("Session-Expires: 600; Refresher=uas|Supported: TIMER|Allow: INVITE, UPDATE", b"UPDATE"),
+        ("Session-Expires: 600; Refresher=uas|Supported: TIMER|Allow: ACK, BYE, UPDATE", b"UPDATE"),
         ("Session-Expires: 600 ;refresher=uac|Supported: Timer", b""),
         ("Session-Expires: 600;refresher = uas|Supported: timer", b"INVITE"),
         ("Session-Expires: 600;refresher=uas;more|Supported: timer", b"INVITE"),
@@ -197,6 +197,7 @@ def refreshing(folder: Path, world: str, side: str, allow: str = "") -> Flow:
     flow.run(["registered alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
     timer = f'headers="{allow}Session-Expires: 600;refresher=%s" body=v=0'
     flow.run([f"invite alice bob cseq=70 {timer % 'uas'}", f"reply bob 200 {timer % 'uac'}"])
+    assert not flow.phones["alice"].final_response().has(REQUIRE), "she knows of no timers"
     flow.run(["ack alice", "wait 300", "sweep"])
     flow.run(
         [f"reply {other} 200 {'UPDATE' if allow else 'INVITE'}" for other in {*SIDES} - {side}]
@@ -277,10 +278,10 @@ def test_proxies_on_both_sides_stay_in_the_way_through_each_refresh(tmp_path, di
     vias = [b"SIP/2.0/UDP 192.0.2.%d;branch=z9hG4bK%d" % (n, n) for n in (6, 8)]
     lines = [b"Via: " + each for each in vias] + [b"Record-Route: " + each for each in hers]
     flow.run([f'invite alice bob headers="{b"|".join(lines).decode()}"'])
-    flow.run(
-        [f'reply bob 200 headers="Record-Route: {b",".join(his[::-1]).decode()}"', "ack alice"]
-    )
-    answer = alice.final_response()
+    lines = [b"Record-Route: " + each for each in his[::-1]]
+    flow.run([f'reply bob 200 headers="{b"|".join(lines).decode()}"', "ack alice"])
+    asked, answer = bob.last("INVITE"), alice.final_response()
+    assert (asked.via_count, asked.has(RECORD_ROUTE)) == (1, False)
     assert (answer.values(VIA)[1:], answer.values(RECORD_ROUTE)) == (vias, hers)
     alice.routes = bob.routes = []  # their proxies have taken those away
     for asker, other, routes in ((alice, bob, his), (bob, alice, hers), (alice, bob, his)):
@@ -330,6 +331,9 @@ def test_a_callee_who_is_moved_is_reminded_of_his_own_session(tmp_path):
     flow.run(['dialog alice REFER headers="Refer-To: <sip:carol@example.com>"', "wait 0"])
     flow.run(['reply carol 200 body=media headers="Content-Type: application/sdp"', "wait 0"])
     assert flow.phones["bob"].last("INVITE").headers(SESSION_EXPIRES) == [b"900;refresher=uas"]
+    said = "Content-Type: application/sdp|Session-Expires: 800;refresher=uas"
+    flow.run([f'reply bob 200 body=media headers="{said}"', "wait 0", "dialog carol UPDATE"])
+    assert flow.phones["bob"].last("UPDATE").headers(SESSION_EXPIRES) == [b"800;refresher=uas"]
 
 
 def test_a_call_that_comes_back_may_keep_the_call_id_that_we_have_given_it(tmp_path):

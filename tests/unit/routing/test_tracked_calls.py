@@ -304,6 +304,7 @@ def test_each_side_gets_its_bye_from_the_listener_that_it_knows(tmp_path: Path, 
     assert sorted((bye[0], bye[-1]) for bye in byes) == [("alice", here), ("bob", there)]
     (record,) = records(flow.world.dialog_table)
     assert (record.caller.socket, record.callees[0].socket) == (here.encode(), there.encode())
+    assert record.source == b"192.0.2.1:5060"
 
 
 @pytest.mark.parametrize(("lines", "told"), [(b"X: 1\r\n", [b"1"]), (b"X: 1\r\n\r\nBYE", [])])

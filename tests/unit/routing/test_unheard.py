@@ -186,6 +186,13 @@ def test_an_ack_says_all_that_the_answer_has_said(tmp_path, steps, answer):
     known = callees(flow)
     flow.run(["elsewhere", "ack alice"])
     assert callees(flow) == known
+    assert "x CONFIRMED | bob CONFIRMED" in flow.run(["calls"])
+
+
+def test_after_a_death_the_second_call_under_one_name_is_known_among_other_routes(tmp_path):
+    flow = unheard(tmp_path, NAMED, "reply bob 200 tag=first", NAMED, "forget", answer=BEHIND)
+    assert [leg[0] for leg in callees(flow)] == [b"first", b"bob"]
+    assert "x CONFIRMED_NA | bob CONFIRMED_NA" in flow.run(["calls"])
 
 
 @pytest.mark.parametrize("ringing", [DIALOG_LEGS - 1, DIALOG_LEGS])

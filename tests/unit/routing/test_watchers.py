@@ -13,7 +13,7 @@ from tests.scenarios.world import World, address
 from tests.unit.subscriptions.office import DeskPhone, Office
 from tests.unit.subscriptions.test_lamps import answer, ring, subscribe_with_password
 from workers.settings.sections import Config
-from workers.testing.policy_kit import Users, guard
+from workers.testing.policy_kit import Users, credentials, guard
 
 
 @pytest.fixture
@@ -204,14 +204,30 @@ def test_a_refresh_keeps_the_tag_and_the_proxies_of_a_subscription(office):
         assert (watcher.path, watcher.silent) == (route.encode(), False)
 
 
-def test_a_lamp_is_told_with_the_id_that_it_has_chosen(office):
-    """RFC 6665 §8.2.1."""
-    office.subscribe("101", "102", event="presence;id=7"), office.turn(1)
-    assert office.phones["101"].last("NOTIFY").named(b"Event") == [b"presence;id=7"]
+def test_a_lamp_is_told_with_the_id_and_the_name_that_it_has_chosen(office):
+    """RFC 6665 §8.2.1. A proxy has put the user behind that name into the Request-URI."""
+    taken = office.subscribe("101", "102", event="presence;id=7", to="<sip:boss@example.com>")
+    assert taken.named(b"Contact") == [b"<sip:102@192.0.2.100:5060>"]
+    office.turn(1)
+    told = office.phones["101"].last("NOTIFY")
+    assert (told.named(b"Event"), told.from_uri) == ([b"presence;id=7"], b"sip:boss@example.com")
 
 
 def test_whom_the_database_does_not_know_exists_while_he_is_registered(office, tmp_path):
-    guard(office.world, Users({"101": "secret"}), Config(), tmp_path)
+    """And everybody does while it gives no answer."""
+
+    class Failing(Users):
+        def ask(self, kind, fields, pending) -> None:
+            if fields[0] != b"104":
+                super().ask(kind, fields, pending)
+
+    guard(office.world, Failing({"101": "secret"}), Config(), tmp_path)
     assert subscribe_with_password(office, "102") == 200
+    assert office.subscribe("101", "102").status == 200, "a refresh needs no password"
     office.world.wait(3_601)
     assert subscribe_with_password(office, "103") == 404
+    phone, uri = office.phones["101"], "sip:104@example.com"
+    line = credentials(office.subscribe("101", "104"), "SUBSCRIBE", uri, "101", "secret")
+    office.send(phone, phone.request("SUBSCRIBE", uri, headers=f"Event: dialog|{line}"))
+    office.hand_out(office.world.wait(20))
+    assert [each.status for each in phone.received if each.to_uri == uri.encode()][-1] == 200

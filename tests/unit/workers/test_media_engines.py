@@ -66,9 +66,10 @@ def test_an_engine_is_switched_off_for_all_workers(child, tmp_path: Path):
     assert chosen(3) == {"192.0.2.7:2223"}
     follower.look()
     assert (chosen(), chosen(3)) == ({"192.0.2.8:2223"}, {"192.0.2.7:2223"})
+    assert commands.call("rtpengine_enable", ["udp:192.0.2.7:2223", "0", "3"]) == "OK"
     assert commands.call("rtpengine_enable", ["udp:192.0.2.7:2223", "1"]) == "OK"
     follower.look()
-    assert chosen() == {"192.0.2.7:2223", "192.0.2.8:2223"}
+    assert (chosen(), chosen(3)) == ({"192.0.2.7:2223", "192.0.2.8:2223"}, {"192.0.2.7:2223"})
     follower.use(engine_sets(MediaSettings(rtpengine=("192.0.2.8",)), {}), "")
     assert chosen() == {"192.0.2.8:2223"}, "a reload has taken the other away"
     assert chosen(3) == set()

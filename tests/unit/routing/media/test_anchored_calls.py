@@ -57,6 +57,7 @@ def test_the_second_call_under_one_name_is_ended_by_the_tag_of_its_caller(tmp_pa
     stage.send(carol, carol.request("INVITE", call.bob.aor, **names))
     call.reply(call.bob, 486, "INVITE"), call.sweep()
     assert call.engine.said() == ["offer alice2 6000", "delete alice2"]
+    assert len(call.engine.calls) == 1, "the first one goes on"
 
 
 def test_a_repeated_answer_is_the_same_text_whoever_sends_it_on(call):

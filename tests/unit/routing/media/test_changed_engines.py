@@ -207,6 +207,16 @@ def test_a_refused_fax_leaves_a_phone_its_keys(tmp_path):
     assert voice not in call.engine.calls
 
 
+def test_a_fax_that_is_taken_does_not_end_with_one_that_was_refused_just_before(tmp_path):
+    call = Call(Stage(tmp_path), SAFE)
+    call.set_up()
+    for status, answer in ((488, ""), (200, FAX)):
+        call.ask(call.bob, "UPDATE", FAX), call.reply(call.alice, status, "UPDATE", answer)
+        call.stage.wait(0.1)
+    call.stage.world.worker.media.engines.tick()
+    assert len(call.engine.calls) == 1
+
+
 def test_phones_of_one_user_get_addresses_of_their_own_family(tmp_path):
     call = Call(Stage(tmp_path, listeners=("192.0.2.100:5060", "[2001:db8::100]:5060")))
     mobile = call.also_rings("mobile", "[2001:db8::7]:5060")

@@ -40,6 +40,15 @@ def test_what_is_known_of_an_engine_is_not_noted_again(call):
     assert table.time(member.row, RETRY_AT) == retry
 
 
+def test_an_engine_is_asked_three_times_and_is_silent_after_700_ms(call):
+    engines, call.engine.silent = call.stage.world.worker.media.engines, True
+    call.ask(call.alice, "UPDATE", sdp(4002)), call.stage.wait(0.65)
+    assert (call.engine.said(), engines.is_down(call.engine.name)) == (["?"] * 3, False)
+    call.stage.wait(0.1)
+    assert engines.is_down(call.engine.name)
+    assert call.stage.table.reason(engines.members[call.engine.name].row) == b"silent"
+
+
 def test_an_engine_that_is_back_hears_of_so_many_calls_at_once(call):
     engines = call.stage.world.worker.media.engines
     engines.owed.extend((call.engine.name, b"%d" % n) for n in range(PAID_AT_ONCE + 1))
