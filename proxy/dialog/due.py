@@ -94,7 +94,7 @@ def presume_ack(record: DialogRecord) -> None:
 
 
 def pings_due(record: DialogRecord, now: int, intervals: Intervals) -> list[Ping]:
-    """The pings that are due; a re-INVITE makes OPTIONS to the same side superfluous."""
+    """The pings that are due; a re-INVITE or refresh makes OPTIONS to that side superfluous."""
     if record.state != DialogState.CONFIRMED or not 0 < record.due <= now:
         return []
     answered = record.answered_ms // 1000
@@ -111,7 +111,8 @@ def pings_due(record: DialogRecord, now: int, intervals: Intervals) -> list[Ping
     ):
         rounds = (now - answered) // interval
         is_turn = rounds > 0 and answered + rounds * interval >= record.due
-        if record.flags & bit and is_turn and is_there(record, to_caller):
+        is_wanted = method == "INVITE" or to_caller not in found
+        if record.flags & bit and is_turn and is_wanted and is_there(record, to_caller):
             found[to_caller] = method
     return [Ping(to_caller, method) for to_caller, method in found.items()]
 

@@ -1173,6 +1173,15 @@ def test_who_does_not_refresh_his_session_has_gone():
     assert pings_due(record, record.due, EVERY) == [Ping(True, "UPDATE")]
 
 
+@pytest.mark.parametrize("method", ["UPDATE", "INVITE"])
+def test_options_do_not_take_the_place_of_a_refresh(method):
+    """They refresh no session (RFC 4028 §2), and half of most sessions is their turn as well."""
+    record = talking(at.PING_CALLER | at.PING_CALLEE)
+    record.timers = timers_text({True: SessionTimer(600, T0, method.encode())})
+    record.due = next_due(record, T0 + 270, EVERY)
+    assert pings_due(record, T0 + 300, EVERY) == [Ping(True, method), Ping(False, "OPTIONS")]
+
+
 @pytest.mark.parametrize(
     ("state", "tag", "until", "more", "due"),
     [
