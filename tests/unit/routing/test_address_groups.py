@@ -55,6 +55,12 @@ def test_addresses_of_both_kinds_stand_side_by_side(ip, group):
     assert groups.group_of(ip, 5060) == group
 
 
+def test_the_group_is_that_of_the_port_however_many_rows_an_address_has():
+    made = AddressGroups()
+    made.replace([b"%d" % n, b"192.0.2.7", None, b"506%d" % n, None, None, None] for n in range(4))
+    assert [made.group_of("192.0.2.7", 5060 + n) for n in range(5)] == [0, 1, 2, 3, -1]
+
+
 def test_a_row_may_name_each_transport():
     names, made = ["udp", "tcp", "tls", "sctp", "ws", "wss"], AddressGroups()
     made.replace([b"1", b"::1", None, None, each.encode(), None, each.encode()] for each in names)
@@ -103,6 +109,8 @@ def test_check_address(groups):
     ("ip", "mask", "shown"),
     [
         (b"10.2.0.0/24", b"32", ("10.2.0.0", 24)),  # 32 is what the column has by itself
+        (b"10.2.0.7/32", b"32", ("10.2.0.7", 32)),
+        (b"2001:db8::7/128", b"32", ("2001:db8::7", 128)),
         (b"10.2.0.7/24", b"24", ("10.2.0.7", 24)),
         (b" 10.2.0.0/255.255.255.0 ", None, ("10.2.0.0", 24)),
         (b"2001:db8::/48", b"32", ("2001:db8::", 48)),

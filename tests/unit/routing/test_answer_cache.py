@@ -46,8 +46,9 @@ def fill_with_strangers(cache: AnswerCache, now: int = NOW) -> int:
 def test_invented_names_leave_room_for_users(cache):
     cache.keep(b"bob", FOUND, b"his hashes", NOW)
     assert fill_with_strangers(cache) == cache.table.capacity // 4
-    assert cache.keep(b"alice", FOUND, b"her hashes", NOW)
-    assert cache.look(b"alice").body == b"her hashes"
+    hashes = b"\n" + bytes(range(256)) + b" "  # may be any bytes
+    assert cache.keep(b"alice", FOUND, hashes, NOW)
+    assert cache.look(b"alice").body == hashes
     assert cache.look(b"bob").state == FOUND
     for n in range(CAPACITY):
         cache.forget(b"nobody %d" % n)

@@ -12,7 +12,7 @@ from proxy.routing.auth.nonce import Nonces
 from proxy.routing.policy.request import Request
 from proxy.shm.nonce_table import NonceTable
 from proxy.sip.digest import NOBODY, ha1s_of
-from proxy.sip.digest_algorithms import MD5, NAMES, SHA_256, SHA_512_256, SIZES
+from proxy.sip.digest_algorithms import MD5, NAMES, SHA_256, SHA_256_SESS, SHA_512_256, SIZES
 from tests.scenarios.world import WALL_MS, address
 from tests.unit.routing.authenticating import (
     LIFETIME_MS,
@@ -164,6 +164,7 @@ BOTH, OLD = (MD5, SHA_256), b"baresip v1.0.0 (x86_64/linux)"
         (BOTH, b"PJSUA v2.11 Linux-5.4", [b"SHA-256", b"MD5"]),
         (BOTH, b"PJSUA v2.9 win32", [b"MD5"]),
         (BOTH, b"PJSUA v1.16 win32", [b"MD5"]),
+        (BOTH, b"webaresip v1.0.0", [b"SHA-256", b"MD5"]),
     ],
 )
 def test_phones_that_give_up_at_other_algorithms(tmp_path, configured, agent, algorithms):
@@ -327,7 +328,7 @@ def test_a_domain_that_is_not_ours_is_named_before_a_password_is_asked_for(
 
 def test_an_alias_may_be_registered_and_a_uri_too(here: GuardedWorld, alice: Phone) -> None:
     here.database.aliases[b"sales", b"example.com"] = (b"alice", b"example.com")
-    here.database.uris[b"alice"] = [b"reception", b"alice.smith"]
+    here.database.uris[b"alice"] = [b"alice.smith", b"desk", b"reception"]
     given = alice.asked()[0]
     for nc, name in enumerate((b"s%61les", b"rec%65ption", b"bob", b"smith"), 1):
         alice.call_id = name
@@ -376,11 +377,12 @@ def test_a_call_is_authenticated_and_its_credentials_stay_here(
     foreign += b', response=""\r\n'
     line = alice.answering(challenges(asked)[0], INVITE, target=BOB)
     alice.cseq += 1
-    first, _, rest = alice.text(INVITE, foreign, uri=BOB, to=BOB).partition(b"\r\n")
+    bearer = b"Authorization: Bearer 7\r\n"
+    first, _, rest = alice.text(INVITE, bearer + foreign, uri=BOB, to=BOB).partition(b"\r\n")
     sent = here.deliver(first + b"\r\n" + 2 * line + rest, PHONE)  # wherever they stand
     (forwarded,) = [one.message for one in sent if one.to == THIEF]
     assert forwarded.named(b"Proxy-Authorization") == [foreign[21:-2]]
-    assert b"example.com" not in b"".join(forwarded.named(b"Authorization"))
+    assert forwarded.named(b"Authorization") == [b"Bearer 7"]
 
 
 def test_a_registrar_behind_us_may_ask_for_the_same_password(tmp_path: Path) -> None:
@@ -439,6 +441,7 @@ def test_the_form_without_qop_only_where_it_is_allowed(tmp_path: Path, algorithm
         # without nc a nonce is good for one request
         assert alice.send(headers=line)[0].status == 401
         assert here.count("sipherd:auth_replays") == is_taken
+        assert alice.send(headers=alice.answering(given))[0].status == (401 if is_taken else 200)
         assert alice.send(headers=alice.answering(given, nc=2))[0].status == 200
 
 
@@ -524,10 +527,13 @@ def test_nobody_gets_in_by_what_stands_for_a_missing_hash(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize(
-    ("offered", "kind"), [((SHA_256, MD5), 1), ((SHA_256,), 0)], ids=["stronger", "not offered"]
+    ("offered", "kind", "has_md5"),
+    [((SHA_256, MD5), 1, True), ((SHA_256,), 0, True), ((SHA_256, MD5), 0, False)],
+    ids=["stronger", "not configured", "not offered"],
 )
-def test_a_hash_that_nobody_will_be_asked_for_next_is_no_excuse(tmp_path, offered, kind):
+def test_a_hash_that_nobody_will_be_asked_for_next_is_no_excuse(tmp_path, offered, kind, has_md5):
     here = GuardedWorld(tmp_path, calculate_ha1=False, algorithms=offered)
+    here.auth.offer((has_md5, True, False))
     ha1s = ha1s_of(b"bob", b"example.com", b"builder")
     here.database.columns[b"bob"] = [each if each == ha1s[kind] else None for each in ha1s]
     bob = Phone(here, b"bob", b"builder")
@@ -613,7 +619,7 @@ def test_a_policy_may_look_behind_an_alias_and_ask_anybody(tmp_path: Path) -> No
         request.challenge(realm=b"elsewhere", www=True)
 
     here = GuardedWorld(tmp_path, policy=policy)
-    here.database.aliases[b"sales", b"example.com"] = (b"a lice", b"example.com")
+    here.database.aliases[b"sales", b"example.com"] = (b"A lice", b"example.com")
     zoe = Phone(here, b"zoe", b"")
     here.database.refuses = {b"eve"}
     for number, user in enumerate((b"s%61les", b"bob", b"eve")):
@@ -622,7 +628,7 @@ def test_a_policy_may_look_behind_an_alias_and_ask_anybody(tmp_path: Path) -> No
         assert answer.status == 401
         assert {each.realm for each in challenges(answer)} == {b"elsewhere"}
     others = [(False, b"sip:%b@example.com" % name) for name in (b"bob", b"eve")]
-    assert seen == [(True, b"sip:a%20lice@example.com"), *others]
+    assert seen == [(True, b"sip:A%20lice@example.com"), *others]
     for uri in (b"sip:example.com", b"tel:+4930"):
         zoe.send(b"MESSAGE", uri=uri)
     assert len(here.database.asked) == 3, "those are nobody's alias"
@@ -661,6 +667,15 @@ def test_who_fails_is_offered_the_weaker_hashes_that_some_user_has(tmp_path, has
     assert [(each.algorithm, each.stale) for each in challenges(answer)] == again
 
 
+def test_a_session_is_no_other_hash(tmp_path: Path) -> None:
+    """Neither to be offered after a failure, nor to hide a weaker one that a user has."""
+    here = GuardedWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_256_SESS))
+    here.database.columns[b"bob"] = [ha1s_of(b"bob", b"example.com", b"builder")[0], None, None]
+    bob = Phone(here, b"bob", b"builder")
+    (again,) = challenges(bob.send(headers=bob.answering(bob.asked()[1]))[0])
+    assert (again.algorithm, here.log.events) == (b"MD5", [])
+
+
 def test_who_goes_to_another_worker_to_wait_has_not_guessed(
     here: GuardedWorld, alice: Phone
 ) -> None:
@@ -687,6 +702,7 @@ def test_whether_a_name_is_his_cannot_be_told_for_now(
     assert answer.status == 503, "and not 403, by which a phone gives up"
     assert answer.named(b"Retry-After") == [b"5"]
     assert here.count("sipherd:auth_unavailable") == 1
+    assert (here.count("sipherd:auth_accepted"), here.location.count) == (1, 1), "the first alone"
 
 
 def test_who_cannot_wait_for_the_database_comes_back_later(tmp_path: Path) -> None:

@@ -51,6 +51,7 @@ def test_a_nonce_is_bound_to_realm_algorithm_and_if_wanted_to_its_source():
     assert here.issued_ms(made, REALM, 3, b"192.0.2.1") == NOW
     for realm, algorithm, source in (
         (b"example.org", 3, b"192.0.2.1"),
+        (REALM.upper(), 3, b"192.0.2.1"),
         (REALM, 1, b"192.0.2.1"),
         (REALM, 3, b"192.0.2.2"),
     ):

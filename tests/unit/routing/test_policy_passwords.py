@@ -73,7 +73,8 @@ def test_a_phone_may_have_hashed_the_name_with_its_domain(kit):
 def test_the_policy_is_told_the_realm(tmp_path):
     (script := tmp_path / "realm.py").write_text(POLICY.replace("PASSWORDS.get(name)", "realm"))
     settings = tmp_path / "sipherd.toml"
-    settings.write_text('[auth]\nrealm = "office"\n[metrics]\ncounters = ["asked"]\n')
+    auth = '[auth]\nrealm = "office"\ncalculate_ha1 = true\n'  # that is about the table alone
+    settings.write_text(auth + '[metrics]\ncounters = ["asked"]\n')
     kit = PolicyKit(script, settings=settings, domains=["example.com"])
     kit.web.answers["http://192.0.2.80/"] = (200, b"")
     log_in(kit, "alice", "office")
@@ -107,6 +108,18 @@ def test_a_source_that_is_slow_is_not_waited_for(tmp_path):
     kit.web.answers["http://192.0.2.80/"] = (200, b"")
     log_in(kit, "alice")
     assert (status(kit.advance(2.1)), kit.count("sipherd:auth_fetch_failures")) == (503, 1)
+
+
+def test_a_script_that_was_replaced_stays_while_it_looks_for_a_password(tmp_path):
+    (script := tmp_path / "slow.py").write_text(POLICY.replace("sleep(0.5)", "sleep(9)"))
+    kit = PolicyKit(script)
+    kit.web.answers["http://192.0.2.80/"] = (200, b"")
+    log_in(kit, "alice")
+    kit.advance(2.1)  # no request waits for it any more
+    kit.world.core.policy = load_policy(script).on_request
+    assert not kit.world.script.let_go()
+    kit.advance(9)
+    assert kit.world.script.let_go()
 
 
 def test_an_error_spoils_one_question_alone(kit):

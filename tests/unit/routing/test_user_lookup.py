@@ -299,6 +299,14 @@ def test_the_lost_word_of_an_answer_costs_time_and_no_503(workers, exists):
     assert [one.message.status for one in second.wait(2.1)] == [200 if exists else 401]
 
 
+def test_who_gets_no_answer_goes_by_what_another_worker_has_heard(tmp_path: Path) -> None:
+    world = GuardedWorld(tmp_path)
+    world.database.silent = True
+    waiting(world, b"one")
+    world.auth.user_lookup.answers.keep(b"sexample.com\0alice", ABSENT, b"", world.worker.wall)
+    assert [one.message.status for one in world.wait(2.1)] == [401]
+
+
 def test_who_asks_at_the_moment_when_the_answer_comes_has_it_at_once(tmp_path: Path) -> None:
     """After a start storage reads all users, and tells no worker of any."""
     world = GuardedWorld(tmp_path)

@@ -78,7 +78,7 @@ def test_a_name_may_be_written_with_its_domain(tmp_path, hashed, calculate):
 
 def test_no_answer_about_one_user_is_taken_for_that_about_another():
     """Namesakes in two domains or realms, and names that begin where a domain ends."""
-    users = list(product((b"alice", b"malice"), (b"a.co", b"a.com")))
+    users = list(product((b"alice", b"Alice", b"malice"), (b"a.co", b"a.com")))
     asked = [kind(*each) for kind in (AliasQuestion, UrisQuestion) for each in users]
     asked += [
         SubscriberQuestion(user, realm, domain, use_domain=True, calculate_ha1=True, full_name=full)
@@ -204,6 +204,8 @@ def test_who_had_a_password_for_our_address_keeps_it(tmp_path):
         here.wait(seconds)
         again = challenges(phone.send(headers=phone.answering(given), to=to)[0])
         assert {(each.realm, each.stale) for each in again} == {(old, True)}
+    line = phone.answering(given._replace(nonce=b"of version 0.1.0"))
+    assert {each.realm for each in challenges(phone.send(headers=line, to=to)[0])} == {old}
 
 
 def test_under_a_realm_of_its_own_our_address_is_no_other(tmp_path):

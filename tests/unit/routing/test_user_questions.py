@@ -28,17 +28,17 @@ def test_a_domain_is_asked_for_where_it_tells_users_apart(use_domain, asked):
 def test_an_alias_is_for_somebody_at_a_domain(row, found):
     """A database compares without case, and may have gaps."""
     other = [b"Sales", b"example.com", b"bob", b"example.com"]
-    assert AliasQuestion(b"sales", b"example.com.").encode([other, row]) == found
+    assert AliasQuestion(b"sales", b"example.com.").encode([other, other, row]) == found
 
 
 def test_a_domain_is_the_same_however_it_is_written():
     assert AliasQuestion(b"sales", b"example.com.").fields() == [b"sales", b"example.com"]
-    hashes: list[bytes | None] = [b"0" * 32, b"1" * 32]
+    hashes: list[bytes | None] = [b"0" * 32, b"1" * 32, b"2" * 32]
     rows = [
         [b"alice", domain, None, own, None, None]
-        for domain, own in zip((b"example.org", b"Example.COM."), hashes, strict=True)
+        for domain, own in zip((b"example.org", b"", b"Example.COM."), hashes, strict=True)
     ]
-    for domain, row in ((b"example.com", rows[1]), (b"example.net", rows[0])):  # else the first
+    for domain, row in ((b"example.com", rows[2]), (b"example.net", rows[0])):  # else the first
         names = b"alice", b"example.org", domain
         question = SubscriberQuestion(*names, use_domain=False, calculate_ha1=False)
         assert question.encode(rows) == question.encode([row])
@@ -62,10 +62,10 @@ def test_a_hash_in_the_column_of_another_spoils_no_other():
 
 
 def test_a_subscriber_is_what_stands_for_the_password():
-    ha1s = ha1s_of(b"alice", b"example.com", b"secret")
+    ha1s = ha1s_of(b"alice", b"example.com", b" secret ")
     question = SubscriberQuestion(b"alice", b"example.com", use_domain=True, calculate_ha1=True)
     assert question.encode([[b"Alice", b"example.com", b"secret", None, None, None]]) is None
-    record = question.encode([[b"alice", b"example.com", b"secret", None, None, None]])
+    record = question.encode([[b"alice", b"example.com", b" secret ", None, None, None]])
     assert record is not None
     assert b"secret" not in record
     assert [subscriber.ha1_in(record, kind) for kind in range(3)] == list(ha1s)
@@ -100,7 +100,7 @@ def test_questions_of_different_kinds_are_kept_apart():
 
 
 @pytest.mark.parametrize(
-    ("names", "found"), [([None, b"sales", b"", b"x"], b"sales\0x"), ([], None)]
+    ("names", "found"), [([None, b"sales", b"", b"X "], b"sales\0X "), ([], None)]
 )
 def test_a_name_without_a_text_is_none(names, found):
     rows = [[b"alice", name] for name in names]
