@@ -147,13 +147,14 @@ def test_who_waits_too_long_gets_503():
 def test_whose_row_is_refused_gets_500_and_nobody_else():
     ring = Ring()
     place, counters = delayed_answers(ring)
-    log = RefusalLog(place.refusals.page)
     requests = []
     for position in (1, 2, 3):
-        version = place.clock.tick(position)
+        version = place.clock.tick(position << 16)  # a minute later each
         requests.append(hold(place, position)[1])
         if position == 2:
-            log.add({mark_of(AOR, version)}, 3)
+            RefusalLog(place.refusals.page).add([1, mark_of(AOR, version)], 3)
+    # The process that takes its place refuses another user, whose change has the same version.
+    RefusalLog(place.refusals.page).add([mark_of(b"bob@example.com", version)], 3)
     ring.durable = 3
     place.release()
     assert [request.answers for request in requests] == [
@@ -181,7 +182,8 @@ def test_a_refused_row_is_known_before_its_answer_has_to_wait():
     binding = Binding(b"sip:alice@192.0.2.7", b"call")
     binding.version = place.clock.tick(1)
     RefusalLog(place.refusals.page).add({mark_of(AOR, binding.version)}, 9)
-    table = Table(9, encode([Binding(b"sip:alice@192.0.2.6", b"call"), binding]))
+    others = [Binding(b"sip:alice@192.0.2.%d" % number, b"call") for number in (5, 6)]
+    table = Table(9, encode([*others, binding]))
     for changed in (True, False):
         request = Request()
         assert place.hold(request, Saved(changed), table, 0.0)  # type: ignore[arg-type]

@@ -50,14 +50,15 @@ def node(tmp_path: Path) -> Node:
     return Node(tmp_path)
 
 
-def test_a_phone_is_registered_by_the_database(node):
+@pytest.mark.parametrize("source", [ALICE, address("[2001:db8::1]:5060")], ids=["IPv4", "IPv6"])
+def test_a_phone_is_registered_by_the_database(node, source):
     register = node.alice.register().replace(b"REGISTER sip:", b"REGISTER sip:alice@")
-    assert node.deliver(register, ALICE, 1) == node.deliver(register, ALICE, 1) == []
+    assert node.deliver(register, source, 1) == node.deliver(register, source, 1) == []
     ((kind, fields, _),) = node.asked
-    assert (kind, fields) == (Kind.REGISTER, [register, ALICE.sockaddr, b"192.0.2.100:5070"])
+    assert (kind, fields) == (Kind.REGISTER, [register, source.sockaddr, b"192.0.2.100:5070"])
     contact = b"Contact: <sip:alice@192.0.2.1:5060>;expires=60\r\n"
     (answer,) = node.answer(StorageResult(Status.ANSWERED, [[b"202", b"Fine", contact]]))
-    assert (answer.line, answer.to) == ("202 Fine", ALICE)
+    assert (answer.line, answer.to) == ("202 Fine", source)
     assert answer.header("Contact") == "<sip:alice@192.0.2.1:5060>;expires=60"
 
 

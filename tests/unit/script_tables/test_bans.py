@@ -25,3 +25,11 @@ def test_a_ban_holds_for_its_time_until_it_is_lifted_and_for_nobody_trusted():
     trusted = Trusted([ip_network("192.0.2.0/24")])
     assert not follow(sources, trusted, name, encode(banned), WALL, NOW)
     assert sources.banned(NOW) == []
+
+
+def test_a_ban_takes_the_place_of_the_one_that_ends_soonest():
+    sources = Sources.create(None, 16, unit=1_000, density=3, seed=7)
+    for number, lasts_ms in enumerate((60_000, *range(1_000, 1_100))):
+        record = Record(parts=(Part((4, 2), 1, WALL + lasts_ms, 1),))
+        follow(sources, Trusted([]), b"\x00192.0.2.%d" % number, encode(record), WALL, NOW)
+    assert (source_of("192.0.2.0"), 60_000) in sources.banned(NOW)

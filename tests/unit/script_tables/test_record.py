@@ -98,6 +98,14 @@ def test_what_a_change_leaves_of_a_record():
     assert changed.merged(record) == record.merged(changed) == changed
 
 
+def test_each_part_counts_for_what_has_to_be_remembered():
+    ends = NOW - 1, NOW, NOW + 5, NOW + 9, NOW + 7
+    parts = tuple(Part(mark(NOW - 9, node), 1, end, 1) for node, end in enumerate(ends, 1))
+    record = Record(parts=parts)
+    assert record.ends_ms == record.removed(mark(NOW, 1), NOW).until_ms == NOW + 9
+    assert counted(record, 9).cut == parts[1].begun, "the last of those that ran out"
+
+
 def test_of_a_text_and_numbers_the_last_said_holds():
     """A node that had not heard of the one has said the other."""
     text, early, late, own = (
@@ -125,7 +133,9 @@ def test_nodes_agree_on_any_two_states_of_a_part():
 
 def test_of_too_many_nodes_that_count_the_last_are_known():
     parts = tuple(Part(mark(NOW, node), 1, NOW, 1) for node in range(1, SCRIPT_PARTS + 2))
-    assert Record(parts=parts[:-1]).merged(Record(parts=parts[-1:])).parts == parts[1:]
+    many, last = Record(parts=parts[:-1]), Record(parts=parts[-1:])
+    assert many.merged(last).parts == last.merged(many).parts == parts[1:]
+    assert decode(encode(many)).value(NOW - 1) == SCRIPT_PARTS
 
 
 changes = st.lists(

@@ -42,6 +42,9 @@ def test_what_is_kept(bench):
     assert table.get("a", 0) == 0
     table.set("zero", 0)
     assert table.get("zero", 5) == table.setdefault("zero", 5) == 0
+    for text in (b"", b" 7\n"):
+        table.set("a ", text)
+        assert (table.get("a ", 5), table.get("a")) == (text, None)
     table.set("a", "Zoë")
     assert (table.get(b"a"), table.get("A")) == ("Zoë".encode(), None)
     assert table.setdefault("a", b"other") == "Zoë".encode()
@@ -96,6 +99,12 @@ def test_a_number_that_was_written_as_a_text_keeps_its_end(bench):
     parts = Part((1, 2), 1, bench.now_ms + 9, b"before"), Part((2, 3), 1, bench.now_ms + 7, b"last")
     bench.records.commit(b"x\0b", 0, encode(Record(parts=parts)), FOR_EVER, 1)
     assert bench.table.look("b") == (b"last", bench.now_ms + 7)
+
+
+def test_a_number_stays_for_as_long_as_its_longest_part(bench):
+    parts = Part((1, 2), 1, FOR_EVER, 4), Part((2, 3), 1, bench.now_ms, 5)
+    assert commit(bench.records, b"x\0a", 0, encode(Record(parts=parts)), bench.counters)
+    assert (bench.table.setdefault("a", 0), bench.records.expires_at(b"x\0a")) == (4, FOR_EVER)
 
 
 def test_who_changes_something_is_asked_before(bench):
@@ -168,6 +177,19 @@ def test_what_ran_out_stays_as_long_as_a_peer_may_be_late(bench):
     assert bench.records.count == 0
 
 
+def test_what_is_set_anew_while_it_is_swept_stays(bench):
+    class Overtaken(ScriptRecords):
+        def snapshot(self, key: bytes) -> tuple[bytes | None, int]:
+            found = super().snapshot(key)
+            bench.table.setdefault("a", 2)  # by another process
+            return found
+
+    bench.table.set("a", 1)
+    bench.now_ms += 60_000
+    sweep(Overtaken.over(bench.records.arena), (1, 0, 0), bench.now_ms, lambda: None)
+    assert bench.table.get("a") == 2
+
+
 def test_a_long_sweep_lets_others_have_their_turn(tmp_path):
     bench, left = Bench(tmp_path, capacity=200), []
     for number in range(200):
@@ -220,5 +242,6 @@ def test_what_a_table_takes(bench):
             table.increment("b", by)
     with pytest.raises(TypeError):
         table.get(None)
-    with pytest.raises(ValueError, match="lives"):
-        table.set("a", 1, seconds=-1)
+    for seconds in (-1, 2**64 // 1_000, float("nan")):
+        with pytest.raises(ValueError, match="lives"):
+            table.set("a", 1, seconds=seconds)

@@ -29,7 +29,7 @@ CHANGE=31 DIALPLAN=32 ANSWERED=0 UNAVAILABLE=1 FAILED=2 TOO_LARGE=3 TOO_MANY=4 T
     ("said", "encode", "decode"),
     [
         (
-            StorageQuery(10, 65_535, 2**32 - 1, [None, b"", b"bob"]),
+            StorageQuery(10, 65_535, 2**32 - 1, [None, b"", bytes(70_000), b"bob"]),
             encode_question,
             decode_question,
         ),
@@ -49,8 +49,8 @@ def test_the_numbers_are_those_that_a_running_version_has():
 
 
 def test_any_column_is_a_field():
-    fields = [field_of(each) for each in (None, b"\xff", "Zo\xeb", "\udcff", 0)]
-    assert fields == [None, b"\xff", b"Zo\xc3\xab", b"?", b"0"]
+    fields = [field_of(each) for each in (None, b"\xff", " Zo\xeb ", "\udcff", 0)]
+    assert fields == [None, b"\xff", b" Zo\xc3\xab ", b"?", b"0"]
 
 
 def test_a_scheme_has_no_case():

@@ -52,14 +52,14 @@ def test_a_change_is_later_than_what_it_replaces_whatever_the_clocks_say():
 
 
 def test_of_two_changes_at_once_nodes_choose_the_same():
-    one, two = next_version(7, 1, 0), next_version(7, 2, 0)
+    one, two = next_version(7, 1, 0), next_version(7, 257, 0)
     assert one != two
     assert known((ALICE, KnownRecord(one, 5, 5))).lacks("subscriber", ALICE, two, 6) == (two > one)
     assert known((ALICE, KnownRecord(two, 6, 6))).lacks("subscriber", ALICE, one, 5) == (one > two)
 
 
 def test_any_change_beats_what_was_there_at_first_and_then_the_lowest_node():
-    assert first_version(1) > first_version(2)
+    assert first_version(1) > first_version(2) > first_version(257) > first_version(65_535) >= 0
     assert next_version(1, 1, 0) > first_version(1)
 
 
@@ -103,6 +103,13 @@ def test_a_new_column_that_is_empty_makes_no_other_row():
     assert sum_of(["a", "b"], ["x", 0]) != sum_of(["a"], ["x"])
 
 
+def test_each_letter_of_each_column_counts():
+    """A password may change in its case alone, and two addresses differ in their last column."""
+    rows = [["10.0.0.1", 1, 32, 5060, last] for last in ("udp", "UDP", "udp ", "tcp")]
+    assert len({sum_of(KEYS["address"], row) for row in rows}) == len(rows)
+    assert number_of("address", rows[0]) != number_of("address", rows[-1])
+
+
 def test_half_a_table_does_not_go_at_once():
     assert is_sudden(gone=100_000, left=0)
     assert not is_sudden(gone=100, left=100_000)
@@ -127,10 +134,11 @@ def test_each_number_is_in_one_bucket():
 def test_messages_say_what_was_said():
     sums = known((ALICE, KnownRecord(3, 7, 7))).sums
     mark = mark_of(USUAL)
-    record = Record("subscriber", ["alice", "example.com"], 3, 7, [["alice", None, 5]])
-    answer = Answer({"subscriber": ["username", "domain", "id"]}, [record], 17)
+    rows = [[name, None, *range(10)] for name in ("alice", "bob", "carol")]
+    record = Record("t", ["Alice ", "example.com", "", "5060", "udp"], 3, 7, rows)
+    answer = Answer({"t": [*"abcdefghijkl"]}, [record], BUCKETS - 1)
     assert decode(encode_root(mark, 5)) == (TOLD, mark, 5)
-    assert decode(encode_ask(mark, 9, sums)) == (ASK, mark, (9, sums))
+    assert decode(encode_ask(mark, BUCKETS - 1, sums)) == (ASK, mark, (BUCKETS - 1, sums))
     assert decode(encode_answer(mark, answer)) == (ROWS, mark, answer)
     assert mark_of(reversed(USUAL)) == mark != mark_of(USUAL[1:])
 
@@ -155,7 +163,7 @@ def test_values_travel_as_databases_take_them():
         *(
             encode_answer(1, Answer({"t": ["a"]}, [Record(table, [], *said)], 0))
             for table, *said in (
-                ("other", 1, 1, [[1]]),
+                *(("other", 1, 1, [[1]]), ("t", 1, 1, [[1], [2], []])),
                 *(("t", 1, 1, [[]]), ("t", 1, 1, [[1, 2]]), ("t", 1, 1, []), ("t", 1, 0, [[1]])),
                 *(("t", -1, 1, [[1]]), ("t", 1.5, 1, [[1]]), ("t", 1, LARGEST + 1, [[1]])),
             )

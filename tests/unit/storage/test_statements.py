@@ -119,9 +119,11 @@ def test_a_refresh_finds_only_the_row_that_it_knows(database, known):
 def test_rows_are_found_by_page_user_and_number(database):
     for identity in (4, 3, 2, 1):
         put(database, identity, username=f"u{identity}")
+    database.exec_driver_sql("PRAGMA reverse_unordered_selects = ON")  # nobody promises an order
     assert [*database.scalars(statements.page(schema.location, 2), {"after": 1})] == [2, 3]
-    for some in (statements.of_users(["u4", "u2"]), statements.of_numbers([4, 2])):
-        assert sorted(database.scalars(some)) == [2, 4]
+    database.exec_driver_sql("PRAGMA reverse_unordered_selects = OFF")
+    for some in (statements.of_users(["u4", "u2", "u1"]), statements.of_numbers([4, 2, 1])):
+        assert sorted(database.scalars(some)) == [1, 2, 4]
 
 
 def test_what_never_runs_out_stays(database):

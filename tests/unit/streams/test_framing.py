@@ -134,7 +134,7 @@ def test_nothing_is_read_after_a_length_that_cannot_be_trusted(lines, status):
     ],
 )
 def test_a_length_as_devices_write_it(line):
-    data = HEAD + line + b"\r\n\r\nhello"
+    data = HEAD + line + b"\r\n\r\nhi\r\n "
     assert framed(data + data) == [data, data]
 
 
@@ -157,7 +157,7 @@ def test_headers_may_end_in_any_piece():
 
 
 def test_what_is_no_message_ends_the_stream():
-    for start in (b"\x16\x03\x01\x02\x00\x01", b"\x02\x01\x00\x00", b"\n\n", b"\r"):
+    for start in (b"\x16\x03\x01\x02\x00\x01", b"\x02\x01\x00\x00", b"\n\n", b"\r", b"\x1f"):
         framer = Framer()
         assert framer.feed(start + MESSAGE) == []
         assert framer.fault.status == 400
@@ -223,8 +223,8 @@ def test_names_may_be_short_and_stand_apart_from_their_colon(lines):
     assert head_of(data).call == call_id_hash(MESSAGE[:22] + b"\r\nCall-ID: c1@x\r\n\r\n") != 0
     assert pair(data)[0] == b"z9hG4bKa"
     assert with_length(data) is data
-    without = data.replace(lines[lines.rindex(b"|") + 1 :] + b"\r\n", b"") + b"hello"
-    assert with_length(without).endswith(b"\r\nContent-Length: 5\r\n\r\nhello")
+    without = data.replace(lines[lines.rindex(b"|") + 1 :] + b"\r\n", b"") + b"hello world"
+    assert with_length(without).endswith(b"\r\nContent-Length: 11\r\n\r\nhello world")
     assert pair(data.replace(b"z9hG4bKa", b"").replace(b"ranch", b""))[0] == b""
 
 
@@ -271,6 +271,9 @@ def test_a_cancel_is_no_invite_and_an_ack_waits_for_nothing():
     answer = b"SIP/2.0 200 OK" + cancel[cancel.index(b"\r\n") :]
     for name in (b"CSeq: ", b"cseq :", b"CSEQ:\r\n "):
         assert pair(cancel) == pair(answer.replace(b"CSeq: ", name))
+    for before, message in ((invite, answer), (answer, ack)):
+        kind = head_of(Framer().whole(before + message, len(before))).kind
+        assert kind == pair(message)[1], "whatever has come before it"
     first = answer.replace(b"CSeq: 1 CANCEL\r\n", b"").replace(b"Via", b"CSeq: 1 CANCEL\r\nVia")
     assert pair(first) == pair(cancel), "headers may stand in any order"
     for without in (b"", b", SIP/2.0/TCP 192.0.2.8;branch=z9hG4bKb"):  # the next one's is not its

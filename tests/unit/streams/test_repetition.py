@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from typing import Any
 
 import pytest
@@ -25,11 +26,11 @@ def answer(request: bytes) -> bytes:
 INVITE, REGISTER, BYE = request("INVITE", 1), request("REGISTER", 2), request("BYE", 3)
 
 
-def hold(held: Repetition, way: str, data: bytes, now: float) -> None:
+def hold(held: Repetition, way: Any, data: bytes, now: float) -> None:
     held.hold(way, head_of(data), data, now)
 
 
-def answered(held: Repetition, way: str, data: bytes) -> None:
+def answered(held: Repetition, way: Any, data: bytes) -> None:
     held.answered(way, head_of(answer(data)), answer(data))
 
 
@@ -104,6 +105,16 @@ def test_an_answer_is_known_by_its_branch_alone_while_nothing_is_cancelled():
     hold(held, "phone", BYE, 0.0)
     held.answered("phone", pair_of(answer(BYE), False), answer(BYE))
     assert held.count == 0
+
+
+def test_what_has_been_answered_keeps_no_connection_in_memory():
+    _, _, held = repeating()
+    way = {"a connection"}
+    hold(held, way, BYE, 0.0)
+    answered(held, way, BYE)
+    left = weakref.ref(way)
+    del way
+    assert left() is None
 
 
 def test_ten_thousand_requests_find_their_answers():
