@@ -374,7 +374,11 @@ class Dialog:
                 draft = bytearray(with_string(payload, PROFILES, blob))
                 draft[AT_PROFILES] += 1
                 if not self._commit(draft):
-                    continue
+                    mine = self.profiles()
+                    if (name, value) not in mine and len(mine) < DIALOG_PROFILES:
+                        continue
+                    self._exit(key)  # whoever was faster has made it a member, or left no room
+                    return (name, value) in mine
                 if (name, value) in self.profiles():
                     return True
             break

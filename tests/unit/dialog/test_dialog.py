@@ -883,6 +883,18 @@ def test_profiles_are_entered_and_left(hands):
     assert dialogs[2].profiles() == [(b"caller", b"alice"), (b"all", b"")]
 
 
+@pytest.mark.parametrize(("value", "is_in"), [(b"7", True), (b"one more", False)])
+def test_a_call_that_two_put_into_profiles_at_once_is_in_each_once_and_in_eight(
+    hands, value, is_in
+):
+    """A policy and a command; other nodes refuse a record with more."""
+    dialog, mine = hands.create(), [(b"caller", b"%d" % number) for number in range(8)]
+    elsewhere = hands.other.open(dialog.key)
+    assert all(elsewhere.join(*each, 0) for each in mine)
+    assert dialog.join(b"caller", value, 0) == is_in
+    assert (dialog.profiles(), hands.one.store.profiles.size(b"caller", None, 0)) == (mine, 8)
+
+
 def test_what_is_no_profile(hands):
     dialog = hands.create()
     for name, value, why in (
