@@ -346,10 +346,10 @@ def _bounded(pairs: Iterable[tuple[bytes, bytes]]) -> dict[bytes, bytes]:
     kept: dict[bytes, bytes] = {}
     size = 0
     for name, value in pairs:
-        size += len(name) + len(value)
-        fits = size + PAIR_OVERHEAD * (len(kept) + 1) <= bounds.DIALOG_VARIABLES_LISTED
-        if fits and size <= bounds.DIALOG_VARIABLES_BYTES and len(name) <= 0xFF:
-            kept[name] = value
+        grown = size + len(name) + len(value)
+        fits = grown + PAIR_OVERHEAD * (len(kept) + 1) <= bounds.DIALOG_VARIABLES_LISTED
+        if fits and grown <= bounds.DIALOG_VARIABLES_BYTES and len(name) <= 0xFF:
+            kept[name], size = value, grown
     return kept
 
 

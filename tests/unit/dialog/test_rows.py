@@ -240,6 +240,12 @@ def test_what_a_row_says_is_taken_up_to_its_bounds():
     assert {leg.cseq, leg.caller_generated, leg.generated} == {bounds.CSEQ}
 
 
+def test_a_variable_that_has_no_room_takes_none_from_those_behind_it():
+    variables = [(b"big", b"x" * 5_000), (b"n" * 256, b"x" * 3_835), (b"account", b"17")]
+    found = read_row(dialog_row(up()) | {"vars": joined(variables), "rt_on_hangup": "over"})
+    assert [*found.variables] == [b"account", KEPT]
+
+
 def test_a_plain_row_has_ascii_alone():
     row = plain_row(dialog_row(up(from_uri="sip:jörg@example.com".encode())))
     assert row["from_uri"] == "sip:j?rg@example.com"
