@@ -107,6 +107,7 @@ class Transfer(Timed):
         self.acknowledgement: Acknowledgement | None = None
         self.interlude: Interlude | None = None  # who is moved waits at a media server
         self.is_holding = False  # who has asked for it has yet to answer what puts him on hold
+        self.is_over = False  # a plan in that call is the next transfer's
 
     # -- what the new party says ------------------------------------------------------------------
 
@@ -417,7 +418,14 @@ class Transfer(Timed):
 
     def dismiss(self) -> None:
         """Hang up on who has asked for it before it is known how it goes."""
-        self.hang_up(lambda status: self.has_left())
+        _, asked = self.opened()
+
+        def report(status: int) -> None:
+            _, plan = self.opened()
+            if asked is not None and plan is not None and plan.refer == asked.refer:
+                self.has_left()  # else the next transfer has begun meanwhile
+
+        self.hang_up(report)
 
     def hang_up(self, report: Callable[[int], None]) -> bool:
         """Send who has asked for it a BYE; False: he is not there any more."""
@@ -577,7 +585,7 @@ class Transfer(Timed):
     def opened(self) -> tuple[Dialog | None, Plan | None]:
         """That call, and the plan in its record, if there is one."""
         dialog = self.dialog()
-        return dialog, None if dialog is None else plan_in(dialog.payload)
+        return dialog, None if dialog is None or self.is_over else plan_in(dialog.payload)
 
     def revise(self, change: Change) -> bool:
         """Change the plan, and what else stands in its record, in one step."""
@@ -589,7 +597,7 @@ class Transfer(Timed):
             plan = Plan.decode(record.plan)
             return change(record, plan) and self.joints.keep(record, plan)
 
-        return dialog is not None and dialog.change(edit)
+        return dialog is not None and not self.is_over and dialog.change(edit)
 
     def note(self, **values: bytes | int) -> bool:
         """Write something into the plan; nothing: that somebody is at it."""
@@ -644,8 +652,10 @@ class Transfer(Timed):
 
     def retire(self) -> None:
         """Only repetitions come from here on."""
+        if self.is_over:
+            return
         self.joints.transfers.pop(self.key, None)
-        self.call = None
+        self.call, self.is_over = None, True
         self.start_timer(FORGET)
 
     def start_timer(self, timer: int) -> None:

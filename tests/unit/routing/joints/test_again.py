@@ -8,7 +8,8 @@ from proxy.dialog.call_detail import call_detail
 from proxy.dialog.decoded import decode
 from proxy.dialog.joint import CALLING, FAILED, JOINED, JOINING, plan_in
 from proxy.dialog.states import DialogEvent, EndReason
-from tests.scenarios.policies import tells_the_result, transfers, watched, with_registrar
+from tests.scenarios.policies import dismisses, tells_the_result, transfers, watched, with_registrar
+from tests.unit.routing.joints.test_crossing import Consulted
 from tests.unit.routing.joints.test_deaths import carried
 from tests.unit.routing.joints.test_lamps import SDP
 from tests.unit.routing.joints.test_offering import CARRIER, THIRD, Moving, described
@@ -234,3 +235,34 @@ def test_who_wants_the_result_alone_hears_from_the_next_worker_that_it_goes_on(t
     office.world.start_worker()
     _, told = office.send(office.second, office.second.sent_before("REFER"))
     assert told.data == first.data
+
+
+def test_who_has_missed_his_ack_has_not_answered_the_next_transfer_in_vain(tmp_path):
+    office, _ = joined(tmp_path)
+    third, carrier = office.third, office.carrier
+    office.send(carrier, carrier.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
+    office.turn()
+    office.answer(office.phones["101"], described(7000))
+    office.send(third, third.sent_before("200")), office.turn()
+    assert office.news(third) == ["INVITE", "ACK"]
+
+
+@pytest.mark.parametrize("kind", [Moving, Consulted])
+def test_a_bye_that_nobody_answers_is_nothing_to_the_next_transfer(tmp_path, kind):
+    """102 is dismissed and silent; then the carrier transfers, and has not hung up."""
+
+    async def policy(request) -> None:
+        is_first = request.source.host == b"192.0.2.2"
+        await (dismisses if is_first else tells_the_result)(request)
+
+    office, Office.last = kind(tmp_path, policy=with_registrar(policy)), None
+    first, carrier = office.phones["101"], office.carrier
+    office.answer(office.third, THIRD)
+    office.answer(carrier, CARRIER)
+    office.send(carrier, carrier.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
+    office.turn()
+    office.answer(first, status=180)
+    office.hand_out(office.world.wait(32))
+    office.answer(first, status=486)
+    assert b" 486 " in carrier.last("NOTIFY").body
+    assert "BYE" not in office.news(office.third)
