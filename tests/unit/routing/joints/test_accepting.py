@@ -19,6 +19,7 @@ async def on_request(request):
         call.relay()
     else:
         call.record_route()
+        call.add_header("Subject", "anew" if call is request else "transferred")
         await call.follow(await call.relay(call.lookup()))
 """
 
@@ -63,7 +64,7 @@ def test_who_transfers_shows_the_password_and_pays(tmp_path, home):
     call = Call(home, settings=tmp_path / "sipherd.toml", **ours)
     accepted, told = call.refer("sip:carol@example.com", 11, login_for(call, 11))
     assert (accepted.message.status, told.message.method) == (202, "NOTIFY")
-    assert told.to.hostport == b"192.0.2.1:5060"
+    assert (told.to.hostport, told.header("Event")) == (b"192.0.2.1:5060", "refer;id=11")
     (invite,) = call.kit.advance(0)
     assert str(invite) == "192.0.2.3:5060 INVITE sip:carol@192.0.2.3:5060"
     assert invite.header("From").startswith(f"<{OUTSIDE}>;tag=")
@@ -168,4 +169,6 @@ def test_the_policy_decides_anew_where_the_new_party_forwards_to(tmp_path):
     carol = Telephone("carol", called.to)
     carol.received.append(called.message)
     moved = carol.reply(302, "INVITE", contact="sip:dave@example.com")
-    assert kit.receive(moved, source=carol.address)[-1].line == "INVITE sip:dave@192.0.2.4:5060"
+    onward = kit.receive(moved, source=carol.address)[-1]
+    assert onward.line == "INVITE sip:dave@192.0.2.4:5060"
+    assert b"anew" in onward.message.named(b"Subject")

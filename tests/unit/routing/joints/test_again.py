@@ -6,7 +6,7 @@ import pytest
 
 from proxy.dialog.call_detail import call_detail
 from proxy.dialog.decoded import decode
-from proxy.dialog.joint import CALLING, FAILED, JOINED, JOINING, plan_in
+from proxy.dialog.joint import AGREEING, CALLING, FAILED, JOINED, JOINING, MOVING, plan_in
 from proxy.dialog.states import DialogEvent, EndReason
 from tests.scenarios.policies import dismisses, tells_the_result, transfers, watched, with_registrar
 from tests.unit.routing.joints.test_crossing import Consulted
@@ -151,7 +151,8 @@ def test_who_takes_a_call_that_has_died_with_its_worker_is_let_go(tmp_path):
     for seconds in (4.9, 0.2):
         assert office.repeat(third, answer) == []
         office.world.wait(seconds)
-    for other in (ringing, answer.replace(b"1 INVITE", b"1 INFO")):
+    elsewhere = answer.replace(b" 200 ", b" 300 ", 1)
+    for other in (ringing, elsewhere, answer.replace(b"1 INVITE", b"1 INFO")):
         assert office.repeat(third, other) == []
     assert office.repeat(third, answer) == ["ACK", "BYE"]
 
@@ -266,3 +267,26 @@ def test_a_bye_that_nobody_answers_is_nothing_to_the_next_transfer(tmp_path, kin
     office.answer(first, status=486)
     assert b" 486 " in carrier.last("NOTIFY").body
     assert "BYE" not in office.news(office.third)
+
+
+def test_the_next_worker_lets_a_second_phone_go_only_if_it_takes_the_call(tmp_path):
+    office, Office.last = Returning(tmp_path), None
+    third = office.third
+    office.send(third, third.reply(180, "INVITE", tag="late"))
+    late = third.reply(200, "INVITE", SDP, tag="late", body=THIRD)
+    office.answer(third, THIRD)
+    office.answer(office.carrier, CARRIER)
+    office.world.start_worker()
+    for old, new in ((b" 200 ", b" 180 "), (b" 200 ", b" 300 "), (b" INVITE", b" INFO")):
+        assert office.repeat(third, late.replace(old, new, 1)) == []
+    assert office.repeat(third, late) == ["ACK", "BYE"]
+
+
+def test_he_is_being_moved_from_the_first_reinvite_until_both_are_joined(tmp_path):
+    office, call = joined(tmp_path)
+    joints, third, Office.last = office.world.joints, office.third, None
+    other = joints.partner(call).key
+    office.send(third, third.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
+    for step in (CALLING, MOVING, AGREEING, JOINING, JOINED, FAILED):
+        assert joints.transfer(call.key).note(step=step)
+        assert joints.is_being_moved(other) == (step in (MOVING, AGREEING, JOINING))

@@ -139,3 +139,14 @@ def test_what_crosses_leaves_by_the_listener_that_its_receiver_knows(tmp_path, a
         flow.run(["forget", f"reply {other} 200 INFO"])
         answer = phone.received[-1]
         assert (answer.status, answer.cseq, answer.to_tag) == (200, asked.cseq, asked.to_tag)
+
+
+def test_a_question_for_an_offer_that_has_crossed_another_is_asked_again(tmp_path):
+    """RFC 3261 §14.1."""
+    office = Consulted(tmp_path)
+    first = office.third.last("INVITE")
+    office.answer(office.third, status=491)
+    office.turn(2)
+    assert office.third.last("INVITE").cseq == first.cseq + 1
+    office.answer(office.third, THIRD)
+    assert office.carrier.last("INVITE").body.decode() == THIRD

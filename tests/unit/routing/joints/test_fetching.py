@@ -4,8 +4,9 @@ import pytest
 
 from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.joint import Joint
-from proxy.dialog.profiles import GATEWAY
+from proxy.dialog.profiles import GATEWAY, PARKED
 from proxy.routing.joints.offering import is_answer
+from proxy.routing.joints.own_side import vacate
 from proxy.routing.joints.parking import who_parked
 from proxy.sip.description import parse_description
 from proxy.sip.message import Message
@@ -354,7 +355,9 @@ def test_who_waits_is_told_the_address_that_he_has_called(tmp_path):
     )
     phone = DeskPhone("49301234567", "198.51.100.7:5060")
     invite = phone.request("INVITE", "sip:701@example.com", headers=SDP, body=CARRIER)
-    assert b"c=IN IP4 198.51.100.1\r\n" in world.deliver(invite, phone.at, 1)[-1].message.body
+    answer = world.deliver(invite, phone.at, 1)[-1].message
+    assert b"c=IN IP4 198.51.100.1\r\n" in answer.body
+    assert b"192.0.2.100" not in answer.data
 
 
 def test_each_description_that_who_waits_gets_has_a_later_version(tmp_path):
@@ -396,10 +399,17 @@ def test_a_policy_parks_new_calls_and_transfers_those_that_are_up(tmp_path):
     for method, seconds in (("REFER", 1), ("MESSAGE", 1), ("INVITE", 86_401), ("INVITE", 86_400)):
         office.send(phone, phone.request(method, f"sip:{seconds}@example.com"))
     assert (refused, phone.final_response().status) == (["REFER", "MESSAGE", "INVITE"], 200)
+    office.send(phone, phone.request("INVITE", "sip:1@example.com", to="<sip:1@example.com>;tag=1"))
+    assert refused[3:] == ["INVITE"]
 
 
 def test_what_names_no_media_answers_nothing():
     assert not is_answer(b"v=0\r\n", b"v=0\r\n")
+
+
+@pytest.mark.parametrize(("old", "new"), [("audio", "video"), ("AVP", "SAVP")])
+def test_another_medium_or_profile_is_no_answer(old, new):
+    assert not is_answer(CARRIER.replace(old, new).encode(), OWN.encode())
 
 
 def test_nobody_is_called_for_who_has_hung_up_at_a_media_server(tmp_path):
@@ -409,3 +419,26 @@ def test_nobody_is_called_for_who_has_hung_up_at_a_media_server(tmp_path):
     flow.run([f"invite alice 799 {said}", f"reply moh 200 {said}", "ack alice"])
     sent = flow.run(["bye alice", "wait 0"])
     assert [line.partition(" sip")[0] for line in sent] == ["moh <- BYE"]
+
+
+def test_he_waits_for_just_so_many_seconds(tmp_path):
+    async def policy(request) -> None:
+        request.relay() if request.in_dialog else request.park(b"701", seconds=5)
+
+    office = Office(tmp_path, "101", policy=with_registrar(policy))
+    phone = come_for_him(office)
+    for seconds, asked in ((4, []), (1, ["BYE"])):
+        office.world.wait(seconds), Telling(office.world.joints).sweep()
+        office.turn()
+        assert [each.method for each in phone.received if each.is_request] == asked
+
+
+def test_who_leaves_a_place_stays_in_his_other_profiles(tmp_path):
+    office = Office(tmp_path, "101", policy=POLICY)
+    come_for_him(office)
+    ((key, _),) = office.world.dialog_table.scan(0, 9)[0]
+    dialog = office.world.joints.open(key)
+    assert dialog.join(GATEWAY, b"carrier", 0)
+    assert dialog.join(PARKED, b"702@example.com", 1)
+    vacate(dialog)
+    assert dialog.profiles() == [(GATEWAY, b"carrier")]

@@ -93,14 +93,14 @@ def test_who_waits_for_an_answer_makes_no_other_offer(tmp_path):
     assert office.send(office.carrier, change)[-1].status == 491
 
 
-@pytest.mark.parametrize("status", [503, 180, 0])
+@pytest.mark.parametrize("status", [503, 180, 0, 300])
 def test_without_music_he_is_on_hold(tmp_path, status):
     office = Waiting(tmp_path)
     carrier, media = office.carrier, office.media
     office.answer(carrier, CARRIER)
     if status:
         office.answer(media, status=status)
-    office.turn(5)
+    office.turn(5 if status < 300 else 0)
     assert carrier.last("ACK").body == on_hold(CARRIER.encode())
     assert (
         office.news(media) == ["INVITE", "CANCEL" if status == 180 else "ACK"][: 1 + (status > 0)]

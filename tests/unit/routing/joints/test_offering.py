@@ -252,7 +252,8 @@ def follow(office, asked) -> list[str]:
 @pytest.mark.parametrize("policy", [None, ASKS])
 def test_an_offer_that_has_crossed_ours_goes_first(tmp_path, policy):
     office = Moving(tmp_path, policy=policy)
-    third, carrier = office.third, office.carrier
+    third, carrier, joints = office.third, office.carrier, office.world.joints
+    joints.transfers = {b"another call": joints.transfer(b"another call"), **joints.transfers}
     office.answer(third, THIRD)
     office.answer(carrier, described(4002))
     office.answer(third, status=491)
@@ -296,6 +297,7 @@ def test_who_has_refused_an_offer_and_makes_none_gets_it_again(tmp_path, policy)
         (described(4002, "0"), False),
         (described(4000, "0", host="198.51.100.8"), False),
         (described(4000, "0") + "m=video 0 RTP/AVP 34\r\n", False),
+        (described(4000, "0").replace("AVP", "AVPF"), False),
     ],
 )
 def test_whether_it_is_as_told(said, same):
@@ -376,14 +378,15 @@ def test_a_new_party_that_says_nothing_of_its_media_is_let_go(tmp_path, said):
 
 
 @pytest.mark.parametrize("policy", [None, ASKS])
-@pytest.mark.parametrize(("status", "said"), [(200, ""), (488, ""), (488, CARRIER)])
+@pytest.mark.parametrize(("status", "said"), [(200, ""), (488, ""), (488, CARRIER), (300, CARRIER)])
 def test_who_is_moved_makes_no_offer_or_gives_no_answer(tmp_path, policy, status, said):
     """The new party has taken the call by then, and who transfers still has his."""
     office = Moving(tmp_path, policy=policy)
     office.answer(office.third, THIRD)
     office.answer(office.carrier, said, status)
     assert office.news(office.third) == ["ACK", "BYE"]
-    assert b" 488 " in office.second.last("NOTIFY").body
+    told = 488 if policy or status == 200 else status
+    assert b" %d " % told in office.second.last("NOTIFY").body
     office.send(office.carrier, office.carrier.in_dialog("INFO"))
     assert office.news(office.second)[-1] == "INFO"
 
@@ -414,3 +417,26 @@ def test_the_way_is_not_free_any_more_once_our_offer_is_repeated(tmp_path):
     office.answer(office.carrier, status=491)
     office.turn(2)
     assert office.send(office.third, office.third.in_dialog("UPDATE"))[-1].status == 491
+
+
+@pytest.mark.parametrize("status", [0, 200, 300])
+def test_a_second_phone_of_the_new_party_is_let_go_at_any_step(tmp_path, status):
+    """It was made an offer, so its ACK has no description."""
+    office, Office.last = Moving(tmp_path), None
+    third, office.second.status = office.third, 0
+    office.send(third, third.reply(180, "INVITE"))
+    late = third.reply(200, "INVITE", SDP, tag="late", body=THIRD)
+    office.answer(third, THIRD)
+    if status:
+        office.answer(office.carrier, CARRIER, status)
+    office.send(third, late), office.turn()
+    heard = [(each.method, each.body) for each in third.received if each.to_tag == b"late"]
+    assert heard == [("ACK", b""), ("BYE", b"")]
+
+
+def test_a_redirection_that_no_policy_follows_ends_the_transfer(tmp_path):
+    office = Moving(tmp_path, policy=ASKS)
+    office.answer(office.third, status=300)
+    told = office.second.last("NOTIFY")
+    assert (told.body, b"terminated" in told.data) == (b"SIP/2.0 300 Answer\r\n", True)
+    assert office.news(office.carrier) == []

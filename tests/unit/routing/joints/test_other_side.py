@@ -81,7 +81,8 @@ def withhold(record) -> None:
 )
 def test_no_phone_is_left_a_transfer_in_a_call_where_we_have_begun_one(change, takes) -> None:
     call = Call()
-    call.kit.register("sip:alice@example.com", call.alice.contact)
+    for contact in ("sip:alice@192.0.2.8", call.alice.contact, "sip:alice@192.0.2.9"):
+        call.kit.register("sip:alice@example.com", contact)
     world, (record,) = call.kit.world, call.records()
     dialog = world.joints.open(record.key)
     assert dialog.change(lambda record: not change(record))

@@ -11,8 +11,9 @@ from proxy.dialog.sweep import Sweep
 from proxy.routing.joints import resuming
 from proxy.routing.joints.consulting import consulted, want_offer
 from proxy.routing.joints.referral import plan_of
+from proxy.routing.joints.reinvite import Refresh
 from proxy.routing.joints.streams import with_values
-from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, TO
+from proxy.sip.header_ids import CALL_ID, CONTACT, CSEQ, FROM, TO
 from proxy.sip.message import parse
 from proxy.sip.scanner import call_id_hash, hash_call_id
 from tests.scenarios.flow import Flow
@@ -302,3 +303,41 @@ def test_the_next_worker_makes_the_call_as_it_was_asked_for(tmp_path):
     flow.run([f"reply carol 200 {said}", "wait 0"])
     ack = "carol <- ACK sip:carol@192.0.2.3:5060 [vias 1, mf 70] from 192.0.2.100:5070"
     assert ack in flow.run([f"reply alice 200 {said}"])
+
+
+def test_who_has_paid_for_either_of_two_joined_calls_pays():
+    first, second = DialogRecord(b"c\0a"), DialogRecord(b"c\0b", forwarded_by=b"bob@example.com")
+    talkers = [(each, End(each.key, b"", b"x", True)) for each in (first, second)]
+    assert resuming.payer(PolicyKit().world.worker, talkers).aor == b"bob@example.com"
+
+
+def test_a_side_moves_by_its_first_2xx_to_a_ping():
+    """RFC 3261 §12.2.1.2."""
+    call = Call()
+    (before,) = call.records()
+    (leg,), places = before.callees, []
+    ping = Refresh(call.kit.world.joints, End(before.key, b"", leg.tag, False))
+    for status, name in ((b" 300 ", b"a"), (b" 200 ", b"b"), (b" 200 ", b"c")):
+        data = call.answer.message.data.replace(b" 200 ", status, 1)
+        ping.hear(with_values(parse(data), {CONTACT: b"<sip:%b@198.51.100.7>" % name}))
+        places.append(call.records()[0].callees[0].contact)
+    assert places == [leg.contact] + [b"sip:b@198.51.100.7"] * 2
+
+
+def test_a_media_server_may_be_a_user_and_is_called_by_the_listener_of_the_refer(tmp_path):
+    async def policy(request) -> None:
+        is_refer = request.method == "REFER"
+        await record_all(
+            await request.transfer(music="sip:moh@example.com") if is_refer else request
+        )
+
+    flow, listeners = Flow(tmp_path), ("192.0.2.100:5060", "192.0.2.100:5070")
+    settings = DialogSettings(enabled=True, capacity=99)
+    flow._world = World(tmp_path, with_registrar(policy), listeners=listeners, dialogs=settings)
+    for number, name in enumerate(("alice", "bob", "carol", "moh"), 1):
+        flow.run([f"registered {name} 192.0.2.{number}:5060 to={listeners[1]}"])
+    flow.run(["invite alice bob", "reply bob 200", "ack alice"])
+    flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@example.com>"', "wait 0"])
+    invite = flow.phones["moh"].last("INVITE")
+    assert invite.request_uri == b"sip:moh@192.0.2.4:5060"
+    assert b"5060" not in b"".join([*invite.named(b"Via"), *invite.named(b"Record-Route")])

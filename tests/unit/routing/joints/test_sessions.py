@@ -2,8 +2,12 @@
 
 import pytest
 
+from proxy.dialog.joint import plan_in
+from proxy.dialog.session_timers import timers_of
+from proxy.routing.joints.renewal import to_renew
 from proxy.routing.media.wanted import anchor
 from tests.scenarios import policies
+from tests.unit.routing.joints.test_deaths import carried
 from tests.unit.routing.joints.test_lamps import SDP
 from tests.unit.routing.joints.test_mixtures import SAID, Mixture, elsewhere
 from tests.unit.routing.joints.test_resuming import Telling
@@ -106,14 +110,25 @@ def test_no_refresh_crosses_an_offer_of_the_transfer(tmp_path):
     assert office.carrier.last("INVITE").data == offer.data
 
 
-def test_a_media_server_waits_for_the_answer_to_a_refresh(tmp_path):
+def test_a_refresh_has_his_last_answer_at_its_second_unless_somebody_has_hung_up(tmp_path):
+    office = Timed(tmp_path, policies.cancels)
+    dialog = office.world.joints.open(carried(office))
+    record, plan = dialog.record(), plan_in(dialog.payload)
+    plan.brought_as, plan.brought, plan.held = 1, b"an offer", b"a later answer"
+    due = timers_of(record)[True].due
+    assert [to_renew(record, plan, now) for now in (due - 1, due)] == [b"", plan.held]
+    plan.hung_up = 1
+    assert to_renew(record, plan, due) == b""
+
+
+def test_a_media_server_and_the_new_party_wait_for_the_answer_to_a_refresh(tmp_path):
     office = Timed(tmp_path, policies.plays_music)
     office.react("moh", 180)
     assert office.asked_after(45) == ["INVITE"]
-    office.react("moh")
-    assert office.carrier.last("INVITE").body.decode() == SAID["102"]
-    office.react("carrier")
-    assert office.carrier.last("INVITE").body.decode() == SAID["moh"]
+    office.react("moh"), office.react("103")
+    for name in ("102", "moh", "103"):
+        assert office.carrier.last("INVITE").body.decode() == SAID[name]
+        office.react("carrier")
 
 
 def test_the_next_worker_repeats_the_invite_whatever_was_said_since(tmp_path):
