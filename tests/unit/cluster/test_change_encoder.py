@@ -21,7 +21,7 @@ def key_of(number: int) -> bytes:
     return b"sip:gateway%d" % number
 
 
-def telling_of(states: list[tuple[int, bytes, bytes | None]], start: int = 7) -> ChangeEncoder:
+def telling_of(states: list[tuple[int, bytes, bytes | None]], start: int = 2**40) -> ChangeEncoder:
     """A turn that finds these."""
     telling = ChangeEncoder(Digests(), FORMS, set())
     take(telling, states, start)
@@ -88,7 +88,8 @@ def test_a_batch_has_so_many_records_and_no_more():
 
 
 def test_a_batch_ends_with_the_record_that_fills_it():
-    large = bytes(bounds.BATCH_BYTES // 2)
+    heads = 12 + len(key_of(1)) + len(make(1, 1, b""))
+    large = bytes((bounds.BATCH_BYTES - 12) // 2 - heads)  # two fill it to the byte
     states = [(DESTINATIONS, key_of(n), make(n, 1, large)) for n in range(1, 6)]
     telling = telling_of(list(states))
     telling.end()
@@ -220,6 +221,11 @@ def test_what_is_sent_again_is_whole(pair):
     pair.run(1_000)
     assert here(pair, 2) == record
     assert reached(pair.sent(FrameKind.DATA)) == [False, True, False]
+    pair.keep = lambda s, t, frame: frame.kind != FrameKind.DATA
+    refresh(pair)
+    pair.keep = lambda s, t, frame: True
+    pair.run(500, 50)
+    assert reached(pair.sent(FrameKind.DATA))[3:] == [False], "also when nobody has asked for it"
 
 
 def test_who_may_lack_anything_gets_all_of_it(pair):

@@ -445,6 +445,7 @@ def test_a_long_search_for_what_differs_is_not_taken_for_silence(pair):
     assert pair.holds(2, b"call")
     assert pair.clusters[2].comparison.is_synced()
     assert not pair.clusters[2].wire.tallies["snapshots_failed"]
+    assert len(pair.sent(FrameKind.SNAPSHOT, 1)) >= 5, "a word after each second of search"
 
 
 def test_a_snapshot_ends_under_writes():
@@ -551,6 +552,45 @@ def test_versions_hours_ahead_are_nobodys_clock(pair):
     pair.run(6_000, 100)
     assert pair.clusters[2].comparison.is_synced()
     assert standing(pair.clusters[2], pair.clusters[2].links[1], pair.now) == "has everything"
+
+
+@pytest.mark.parametrize(
+    ("lead_ms", "origin", "counted"),
+    [(3_600_000, 1, "applied"), (3_600_001, 1, "clock_leads"), (0, 0, "bad_frames")],
+)
+def test_a_batch_is_taken_only_if_its_last_record_is_good_too(lead_ms, origin, counted):
+    pair = Trio()
+    pair.run(1_000, 50)
+    records = [
+        (DESTINATIONS, b"first", make(pair.wall(2) << 16, 1, b"")),
+        (DESTINATIONS, b"last", make(pair.wall(2) + lead_ms << 16, origin, b"")),
+    ]
+    pair.say(FrameKind.DATA, 1, 2, encode_records(DATA_HEAD.pack(0), records), 2)
+    assert pair.clusters[2].wire.tallies[counted]
+    assert len(pair.stores[2].records) == 2 * (counted == "applied")
+
+
+def test_what_concerns_several_tags_or_peers_is_done_for_each():
+    trio = Trio(3, tags=("vip", "other"), pace=Pace(seed_wait=0))
+    one = trio.clusters[1]
+    for tag, node in (("vip", 2), ("other", 3)):
+        trio.clusters[node].activate(tag, trio.now, trio.wall(node))
+    trio.run(2_000, 50)
+    assert [one.tags.get(tag).holder for tag in one.tags.names] == [2, 3]
+    for enabled in (False, True):
+        one.set_capability(DESTINATIONS, enabled, trio.now)
+    assert one.comparison.why() == "comparing with node 2, 3"
+    one.set_peers((), {})
+    assert (one.links, one.comparison.is_synced()) == ({}, True)
+
+
+def test_a_peer_that_is_refused_is_in_the_log_once_a_minute():
+    one, logged = Trio().clusters[1], []
+    hello = encode(Frame(FrameKind.HELLO, 1, 2, 1, 1, 0, Hello(1, 0, 0, 0, (1,)).encode()))
+    for now in (0, 59_999, 60_000):
+        one.step(hello, now, WALL + now)
+        logged.append([event for event, _ in one.events()])
+    assert logged == [["node refused"], [], ["node refused"]]
 
 
 def test_a_relayed_version_may_not_lead(pair):
@@ -751,6 +791,18 @@ def test_settled_is_what_the_slowest_node_has():
     assert two.settled_before() == version
     trio.clusters[2].set_peers((1, 3, 4), {})
     assert two.settled_before() == 0, "nobody knows what a new node has"
+
+
+def test_a_change_is_stable_once_it_is_confirmed_though_later_ones_are_not():
+    pair, versions = Trio(), []
+    pair.run(1_500, 50)
+    pair.keep = lambda source, target, frame: frame.kind != FrameKind.ACK
+    for key in (b"first", b"second"):
+        versions.append(pair.put(1, key))
+        pair.run(20)
+    pair.say(FrameKind.ACK, 2, 1, Ack(pair.epochs[1], 32, False, True).encode(), 1)
+    pair.run(10)
+    assert versions[0] < pair.clusters[1].replication.stable_ms << 16 <= versions[1]
 
 
 def test_a_node_with_more_to_read_comes_back_at_once(pair):

@@ -211,5 +211,5 @@ def test_after_a_skip_everybody_begins_anew():
     backlog.add(1, b"a")
     backlog.skip()
     assert backlog.tail == backlog.head == 2
-    backlog.add(1, b"b")
-    assert backlog.since(2, 9) == [(1, b"b")]
+    backlog.add(1, b"long" * 256)
+    assert (backlog.tail, backlog.since(2, 9)) == (2, [(1, b"long" * 256)])

@@ -55,6 +55,8 @@ def test_a_way_is_one_that_both_ends_can_use():
         )
 
     assert shown() == ({2: [3], 1: [3], 3: [1, 2]}, {1: ("Up", "3"), 3: ("Up", "3")})
+    seen_by_three: Any = status.clusterer_list_topology(trio.clusters[3], trio.now)["Nodes"]
+    assert [each["Neighbours"] for each in seen_by_three] == [[1, 2], [3], [3]]
     del trio.clusters[3]
     trio.run(3_000)
     assert shown() == ({2: [], 1: [], 3: []}, {1: ("Probe", "none"), 3: ("Down", "none")})

@@ -7,7 +7,7 @@ import pytest
 from proxy.cluster.digests import SUMS_BYTES
 from proxy.cluster.frames import Frame, Record, encode_records
 from proxy.cluster.merge import make
-from proxy.cluster.messages import SNAPSHOT_HEAD, FrameKind, SnapshotEnd, SyncAck, SyncAsk
+from proxy.cluster.messages import SNAPSHOT_HEAD, FrameKind, Hello, SnapshotEnd, SyncAck, SyncAsk
 from proxy.cluster.settings import Pace
 from proxy.cluster.sync import choose_donor, content_sum, fitting
 from proxy.errors import LockTimeout, TableFull
@@ -37,6 +37,7 @@ def test_with_a_baseline_it_asks_those_it_lacks_something_of():
 def test_keys_fill_a_frame_as_bodies_do():
     quarter = bytes(bounds.SNAPSHOT_BYTES // 4)
     assert fitting([(DESTINATIONS, quarter, quarter)] * 3) == 2
+    assert fitting([(DESTINATIONS, b"", b"")] * 9_000) == bounds.BATCH_RECORDS
 
 
 class Scripted(Trio):
@@ -76,6 +77,11 @@ class Scripted(Trio):
     def give(self, number: int, *records: Record) -> None:
         donor, head = self.asked()
         self.say(FrameKind.SNAPSHOT, donor, 1, encode_records(head, [*records]), number)
+
+    def end(self, frames: int, *records: Record) -> None:
+        donor, head = self.asked()
+        end = SnapshotEnd(*SNAPSHOT_HEAD.unpack(head), len(records), content_sum([*records]))
+        self.say(FrameKind.SNAPSHOT_END, donor, 1, end.encode(), frames)
 
 
 def test_a_donor_serves_one_until_that_one_has_confirmed_the_end():
@@ -128,6 +134,9 @@ def test_who_gives_a_snapshot_is_asked_last(busy):
     nodes.clusters[1].compare_now(nodes.now)
     assert nodes.answers() == [f"{5 - busy} SYNC_ASK"]
     assert nodes.clusters[1].comparison.why() == "comparing with node 2, 3"
+    nodes.say(FrameKind.HELLO, busy, 1, Hello(9, 0, 0, 0, (1,)).encode())
+    trouble = "it keeps the tables (1,) and we (1, 3)"
+    assert nodes.clusters[1].comparison.why() == f"comparing with node 2, 3; {trouble}"
 
 
 @pytest.mark.parametrize("frames", [2, 3])
@@ -150,6 +159,48 @@ def test_a_snapshot_is_taken_in_order_and_to_its_last_frame(frames):
     if frames == 2:
         assert taker.last == {"node": 2, "records": 2, "new": 1, "at": nodes.now}
     assert nodes.answers() == ["2 SYNC_ACK"] * 2 * (frames == 2)
+
+
+def test_a_joiner_says_how_many_records_came_and_how_many_were_new():
+    nodes, third = Scripted(2), (DESTINATIONS, b"third", ONE[2])
+    nodes.stores[1].commit(*ONE, "edge")
+    joiner = nodes.boot(1, keep_tables=True, seed=False).comparison
+    nodes.answers(1_500)
+    nodes.give(0, ONE, OTHER)
+    nodes.give(1, third)
+    assert joiner.why() == "a snapshot of node 2 is coming: 3 records"
+    nodes.end(2, ONE, OTHER, third)
+    assert joiner.why() == "synced: by a snapshot of node 2, 3 records"
+    assert [joiner.wire.tallies[each] for each in ("applied", "repaired")] == [3, 2]
+
+
+def test_a_donor_that_has_begun_is_not_asked_again_and_given_up_after_five_silent_seconds():
+    nodes = Scripted(2)
+    taker = nodes.clusters[1].comparison
+    nodes.clusters[1].compare_now(nodes.now)
+    nodes.answers()
+    nodes.give(0, ONE)
+    assert (nodes.answers(4_950), taker.is_waited_for) == (["2 SYNC_ACK"], True)
+    assert (nodes.answers(50), taker.is_waited_for) == ([], False)
+
+
+def test_a_whole_snapshot_ends_a_quarantine_even_if_it_is_empty():
+    nodes = Scripted(2)
+    cluster = nodes.clusters[1]
+    cluster.compare_now(nodes.now)
+    nodes.put(2, b"call", later=4_000_000)
+    nodes.answers()
+    assert "its versions lead our clock" in cluster.comparison.why()
+    nodes.end(0)
+    assert (cluster.comparison.is_synced(), cluster.links[2].trouble) == (True, "")
+
+
+def test_who_cannot_go_on_where_it_was_compares_at_once():
+    nodes = Scripted(2)
+    nodes.put(2, b"call")
+    nodes.answers()
+    nodes.boot(2)
+    assert "2 SYNC_ASK" in nodes.answers(1_000)
 
 
 @pytest.mark.parametrize("error", [TableFull, LockTimeout])
@@ -179,6 +230,7 @@ def test_a_donor_rests_while_its_window_is_full():
     nodes.run(30, 1)
     assert nodes.answers(0) == ["2 SNAPSHOT 1"] * 16
     assert nodes.clusters[1].due() > nodes.now
+    assert nodes.answers(100) == []
 
 
 def test_nobody_asks_before_its_own_sums_are_right():

@@ -27,6 +27,7 @@ def test_an_activation_has_an_epoch_above_all_seen():
     one = tags()
     ahead = (WALL + 60_000) << 16 | 2
     assert one.hear("vip", ahead, 2, WALL)
+    assert one.step_down("vip", WALL) == one.get("vip").epoch == ahead, "it was not active"
     epoch = one.activate("vip", WALL)
     assert epoch > ahead
     assert epoch & NODE_MASK == 1
