@@ -116,6 +116,20 @@ def test_a_kind_that_is_switched_off_is_neither_told_nor_taken():
     assert counts.total(PIPE, b"a", 0) == 16
 
 
+@pytest.mark.parametrize("is_off", [False, True], ids=["too old", "switched off"])
+def test_the_end_of_counts_is_news_for_every_node_and_name(is_off):
+    counts, names = Counts(10_000), (b"a", b"b")
+    for name in names:
+        counts.put(PIPE, name, 5)
+        for node in (2, 3):
+            counts.hear(node, 1, 1, [(PIPE, name, 1)], 0)
+    counts.take_news(9, 0)
+    counts.set_enabled(PIPE, not is_off)
+    counts.sweep(0 if is_off else 10_000)
+    assert counts.take_news(9, 0) == [(node, PIPE, name, 0) for node in (2, 3) for name in names]
+    assert counts.changed() == [(PIPE, name, 0 if is_off else 5) for name in names]
+
+
 def test_what_a_removed_node_has_told_ends_with_it():
     trio = Trio(3)
     trio.run(3_000)

@@ -137,6 +137,17 @@ def test_what_is_forgotten_stays_so(pair):
     assert one.table.count == 0
 
 
+def test_more_facts_than_are_read_at_once_are_all_listed_and_all_swept(pair, monkeypatch):
+    monkeypatch.setattr("proxy.cluster.destinations.SCANNED_AT_ONCE", 2)
+    (one, _), names = pair, [b"%02d" % number for number in range(40)]
+    for name in names:
+        one.known.tell(WANTED, name, UP, NOW)
+    assert sorted(each.about[0] for each in one.known.all(WANTED)) == names
+    for name in names:
+        one.known.forget(WANTED, name, NOW)
+    assert (sweep(one.table, 2**32 - 1, 2**64 - 1), one.table.count) == (40, 0)
+
+
 def test_what_makes_no_sense_is_nothing(pair):
     one, _ = pair
     key = key_of(FOUND, NORTH)

@@ -60,6 +60,39 @@ def test_orders_that_get_lost_are_repeated():
     assert sum(cluster.shares()) == PLACES
 
 
+@pytest.mark.parametrize("in_a_frame", [1, COUNTS_PER_FRAME])
+def test_all_open_orders_are_repeated_within_a_second(in_a_frame, monkeypatch):
+    monkeypatch.setattr("proxy.limits.bounds.COUNTS_PER_FRAME", in_a_frame)
+    cluster = Nodes(3)
+    for places in cluster.places.values():
+        places.limits = {NORTH: 3, b"south": 6}
+    cluster.keep = lose(FrameKind.ALLOT)
+    cluster.run(SOON, 50)
+    cluster.keep = everything
+    cluster.run(Pace().places_refresh, 50)
+    assert [each.shares for each in cluster.places.values()] == [{NORTH: 1, b"south": 2}] * 3
+
+
+def test_the_leader_answers_at_once_for_all_gateways_that_it_is_told_of():
+    cluster = Nodes()
+    cluster.run(SOON, 50)
+    entries = tuple(ToldPlaces(name, 0, 4, Need(0, 0), 0) for name in (b"new", b"newer"))
+    session = cluster.clusters[2].sharing._session
+    told = PlacesTold(1, cluster.epochs[1], session, len(LIMITS) + 2, entries)
+    cluster.say(FrameKind.PLACES, 2, 1, told.encode())
+    (said,) = (Allotting.decode(decode(data).body) for _, _, data in cluster.clusters[1].ready())
+    assert said == Allotting(session, (Allotted(b"new", 1, 4), Allotted(b"newer", 1, 4)))
+
+
+def test_a_good_bye_of_a_later_version_frees_the_places_too():
+    cluster = Nodes()
+    cluster.run(SOON, 50)
+    del cluster.clusters[2]
+    cluster.say(FrameKind.BYE, 2, 1, b"\1and later fields")
+    cluster.run(100, 50)
+    assert cluster.shares() == [PLACES]
+
+
 def test_orders_that_were_overtaken_change_nothing():
     cluster = Nodes()
     cluster.run(SOON)
@@ -185,13 +218,14 @@ def test_the_word_of_the_latest_session_holds():
     assert cluster.clusters[1].sharing.allotment.peers[2].held(NORTH) >= 5
 
 
-def test_only_the_leader_gives_orders():
+def test_only_the_leader_gives_orders_and_only_for_this_session():
     cluster = Nodes(3)
     cluster.run(SOON)
     shares = cluster.shares()
     session = cluster.clusters[2].sharing._session
-    body = Allotting(session, (Allotted(b"unknown", 99, 1), Allotted(NORTH, 99, PLACES))).encode()
-    for sender, is_taken in ((3, False), (1, True)):
+    orders = Allotted(b"unknown", 99, 1), Allotted(NORTH, 99, PLACES)
+    for sender, ago, is_taken in ((3, 0, False), (1, 1, False), (1, 0, True)):
+        body = Allotting(session - ago, orders).encode()
         frame = Frame(FrameKind.ALLOT, 1, sender, 2, cluster.epochs[sender], 0, body)
         cluster.clusters[2].step(encode(frame), cluster.now, cluster.wall(2))
         assert (cluster.shares() != shares) == is_taken
@@ -308,12 +342,10 @@ def test_a_node_alone_begins_with_its_part(alone, part):
     cluster = Nodes(3)
     cluster.clusters = {alone: cluster.clusters[alone]}
     cluster.now = 10 * LEASE
-    cluster.run(Pace().silence - 300)
-    assert cluster.shares() == [0]
-    cluster.run(SOON)
-    assert cluster.shares() == [part]
-    cluster.run(LEASE, 100)
-    assert cluster.shares() == [PLACES]
+    silence = Pace().silence
+    for ms, share in ((silence, 0), (100, part), (LEASE - silence - 100, part), (100, PLACES)):
+        cluster.run(ms, 100)  # its first turn is after 100 ms
+        assert cluster.shares() == [share]
 
 
 def test_a_node_that_has_not_told_all_of_its_gateways_is_not_divided_for():
