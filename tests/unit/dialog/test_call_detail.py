@@ -13,11 +13,11 @@ BEGAN = 1_700_000_000_000
 
 def call(**more: object) -> DialogRecord:
     """Rung at two phones after 1 s, ended after 61 s."""
-    record = DialogRecord(b"call\0from", node=7, epoch=5, counter=0x99, created_ms=BEGAN)
+    record = DialogRecord(b"call\0from", node=17, epoch=26, counter=0x99, created_ms=BEGAN)
     record.ended_ms, record.end_reason = BEGAN + 61_500, EndReason.DOWNSTREAM_BYE
     record.from_uri, record.to_uri, record.source = b"sip:a@x", b"sip:b@x", b"192.0.2.1:5060"
     record.gateways, record.sent_number, record.refuser = b"one two", b"+49", b"policy"
-    record.phrase, record.end_code, record.profiles = b"No", 480, [(b"all", b"v")]
+    record.phrase, record.end_code, record.profiles = b"No", 480, [(b"all", b"v"), (b"n", b"")]
     record.hidden_account, record.forwarded_by, record.transferred_by = b"c@x", b"f@x", b"t@x"
     record.variables = {b"price": b"3", b"secret": b"4"}
     record.caller = Leg(b"from")
@@ -28,8 +28,8 @@ def call(**more: object) -> DialogRecord:
 
 
 ALWAYS = {
-    "did": "7.5.99",
-    "node": 7,
+    "did": "11.1a.99",
+    "node": 17,
     "call_id": "call",
     "caller_tag": "from",
     "callee_tag": "to",
@@ -45,7 +45,7 @@ ALWAYS = {
     "end": 1_700_000_061.5,
     "gateways": "one two",
     "number": "+49",
-    "profiles": [["all", "v"]],
+    "profiles": [["all", "v"], ["n", ""]],
     "variables": {"price": "3"},
 }
 
@@ -70,6 +70,8 @@ def test_a_call_that_two_have_answered():
     late.ended_ms, record.heard, record.hidden_account = 0, b"{", b""  # as other nodes may write
     detail = call_detail(record, [])
     assert (detail["forks"][0]["end"], detail["account"]) == (None, ""), "he only says who he is"
+    record.callees.append(Leg(b"third", answered_ms=BEGAN + 3_000))
+    assert [fork["callee_tag"] for fork in call_detail(record)["forks"]] == ["late", "third"]
 
 
 @pytest.mark.parametrize(

@@ -51,7 +51,7 @@ from proxy.dialog.validation import Validity, validate
 from proxy.errors import Dispatched, ProfileUnknown, TableFull
 from proxy.limits import counters as ids
 from proxy.routing.dialogs.call_tracker import silence
-from proxy.shm.dialog_table import DialogTable
+from proxy.shm.dialog_table import ID_BLOCK, DialogTable
 from proxy.shm.layout import HEADER_BYTES, LINE
 from proxy.shm.named_values import listed
 from proxy.shm.process_table import ProcessTable
@@ -117,6 +117,14 @@ def test_no_id_comes_twice(hands, tmp_path):
     assert again.take_ids() >= 30_000
 
 
+def test_a_did_is_number_epoch_and_node(hands):
+    """A process counts through a block of numbers that is its own."""
+    store, epoch = hands.tracker(0, node=0xABCD).store, hands.table.id_epoch()
+    assert store.new_did()[8:] == epoch.to_bytes(4, "little") + b"\xcd\xab\0\0"
+    theirs = hands.other.store.new_did()
+    assert theirs[:8] not in {store.new_did()[:8] for _ in range(ID_BLOCK)}
+
+
 def test_a_did_has_one_text(hands):
     dialog = hands.create()
     assert dialog.did.decode() == dialog.record().did
@@ -162,10 +170,26 @@ def test_a_record_begins_with_all_that_is_known_of_a_call(hands):
     assert (dialog.record().phrase, dialog.record().flags) == (b"Back", flags | at.BYES_OPEN)
 
 
+def test_numbers_and_lifetimes_may_be_large(hands):
+    first = 0x7FFE_FFFF
+    dialog = hands.one.create(invite(cseq=first), b"s:1", 0, 86_400)
+    dialog.provisional(response(180, b"c", cseq=first), b"s:2", b"d")
+    dialog.answered(response(200, cseq=first), b"s:2", b"d")
+    record = dialog.record()
+    assert [leg.caller_cseq for leg in record.callees] == [first, first]
+    assert record.timeout_at == WALL_MS // 1_000 + 86_400
+    found = hands.one.find(within(b"BYE", 2))
+    for number in (first + 2, first + 1):
+        assert not found.hung_up(number, 503)
+    assert found.record().callees[1].caller_cseq == first + 2
+
+
 def test_of_long_names_a_record_keeps_what_other_nodes_take(hands):
     contact = b"sip:%b@h" % (b"x" * 506)
     long = invite(contact=b"<%b>" % contact).data.replace(b"@example.com>", b"@%b>" % (b"h" * 600))
+    long = long.replace(b"From:", b"Record-Route: <sip:%b;lr>\r\nFrom:" % (b"p" * 2_040))
     record = hands.one.create(parse(long), b"s:1").record()
+    assert record.caller.routes == b""
     assert (len(record.from_uri), len(record.to_uri), record.caller.contact) == (512, 512, contact)
 
 
@@ -296,9 +320,10 @@ def test_an_answer_behind_the_bye_ends_the_call_where_others_may_have_heard_it(
     dialog.provisional(response(180), b"s:2", b"192.0.2.2:5060")
     assert dialog.join(b"all", b"", 0)
     found = hands.other.find(within(b"BYE", 2))
+    found.asked_ms = WALL_MS - 5
     assert not found.hung_up(2, 200)
     (leg,) = found.record().callees
-    assert (leg.ended_ms, leg.end_reason) == (WALL_MS, EndReason.DOWNSTREAM_BYE)
+    assert (leg.ended_ms, leg.end_reason) == (WALL_MS - 5, EndReason.DOWNSTREAM_BYE)
     dialog.answered(response(200), b"s:2", b"192.0.2.2:5060")
     found.acknowledged(True)
     assert found.state == (DialogState.DELETED if replicated else DialogState.CONFIRMED)
@@ -439,6 +464,15 @@ def test_a_bye_that_waits_for_its_record_changes_that_call_alone(tmp_path):
     assert [hands.other.find(parse(each)) is None for each in answers] == [True, False]
 
 
+def test_a_bye_waits_for_its_record_for_half_a_minute(hands):
+    store = hands.one.store
+    assert not untold_call(store, b"call-1", b"a", b"b").hung_up(2, 200)
+    for after_ms, waiting in ((29_999, 1), (30_000, 0)):
+        store.set_time(WALL_MS + after_ms)
+        store.pay(after_ms)
+        assert len(store.awaiting) == waiting
+
+
 def test_a_callee_who_has_had_to_give_way_does_not_come_back(hands):
     call = hands.confirmed()
     found = hands.other.find(within(b"INFO", 2))
@@ -553,13 +587,15 @@ def test_a_dialog_is_found_from_either_end(hands):
     caller = hands.other.find(within(b"INFO", 2))
     callee = hands.other.find(within(b"INFO", 7, b"b", b"a"))
     assert (caller.from_caller, callee.from_caller) == (True, False)
-    for number in (2, 1):
+    for number in (70_002, 70_001, 9_000):
         caller.requested(within(b"INFO", number))
         callee.requested(within(b"INFO", number + 5, b"b", b"a"))
     leg = callee.record().callees[0]
-    assert (leg.caller_cseq, leg.cseq) == (2, 7), "the highest of each side"
+    assert (leg.caller_cseq, leg.cseq) == (70_002, 70_007), "the highest of each side"
     assert hands.other.find(within(b"INFO", 2, b"a", b"c")) is None
     assert hands.other.find(within(b"INFO", 2, b"c", b"a")) is None
+    assert caller.change(lambda record: not setattr(record.callees[0], "tag", b""))
+    assert hands.other.find(invite()) is None, "no tag is not that of a callee without one"
     answer = parse(response(200, b"c").data.replace(b"INVITE", b"BYE"))
     assert hands.other.find(answer) is None, "there is no other node that could tell of it"
 
@@ -648,11 +684,11 @@ def test_an_invite_that_is_worked_on_has_not_lost_its_worker(hands):
     dialog, store = hands.create(), hands.one.store
     first = dialog.record()
     assert first.due == WALL_MS // 1_000 + store.rules.setup_seconds
-    for seconds, later in ((30, 0), (100, 100)):  # it is not written each time
+    for seconds, later in ((30, 0), (59, 0), (60, 60), (99_000, 99_000)):  # not each time
         store.set_time(WALL_MS + seconds * 1_000)
         dialog.keep()
         assert dialog.record().due == first.due + later
-    for seconds in (200, 400):
+    for seconds in (99_200, 99_400):
         store.set_time(WALL_MS + seconds * 1_000)
         dialog.provisional(response(180), b"s:2", b"192.0.2.2:5060")
         assert dialog.record().due == first.due + seconds
@@ -732,7 +768,7 @@ def test_an_answer_that_has_crossed_a_cancel_is_noted(hands):
 def test_more_callees_than_are_told_apart(hands):
     dialog = hands.create()
     for number in range(19):
-        dialog.provisional(response(180, b"b%d" % number), b"s:2", b"192.0.2.2:5060")
+        dialog.provisional(response(180, b"b%d" % number), b"s:2", b"192.0.2.2:5060", b"sip:rings")
     assert len(dialog.record().callees) == 16
     routes = b"Record-Route: <sip:p;lr>, <sip:192.0.2.100;lr;did=%b;k=0>\r\n" % dialog.did
     answer = response(200, b"b99", routes=routes)
@@ -767,7 +803,16 @@ def test_route_sets_are_those_beyond_us(hands):
     assert found == [b"<sip:p1;lr>, <sip:p2;lr>", b"", longest, b""], "nor what is too long"
 
 
-@pytest.mark.parametrize("contact", [b"*", b"<nonsense", b"<sip:%b@h>" % (b"x" * 600)])
+@pytest.mark.parametrize("text", [b";did=%(other)b", b";not=%(did)b"])
+def test_the_route_of_a_server_like_us_is_not_ours(hands, text):
+    dialog = hands.create()
+    text %= {b"did": dialog.did, b"other": b"x" * len(dialog.did)}
+    theirs, ours = (b"<sip:p;lr%b;k=0123456789abcdef>" % t for t in (text, b";did=" + dialog.did))
+    dialog.answered(response(200, routes=b"Record-Route: %b, %b\r\n" % (theirs, ours)), b"s", b"d")
+    assert dialog.record().callees[0].routes == theirs
+
+
+@pytest.mark.parametrize("contact", [b"*", b"<nonsense", b"<sip:>", b"<sip:%b@h>" % (b"x" * 600)])
 def test_a_contact_that_cannot_be_used_is_not_kept(hands, contact):
     made = hands.one.create(invite(contact=contact), b"s:1")
     assert made.record().caller.contact == b""
@@ -789,6 +834,7 @@ ROUTES = [b"<sip:p1;lr>", b"<sip:p2;lr>"]
         (TARGET, ROUTES[:1], Validity.BAD_ROUTES),
         (TARGET, [*ROUTES, b"<sip:p3;lr>"], Validity.BAD_ROUTES),
         (TARGET, ROUTES[::-1], Validity.BAD_ROUTES),
+        (TARGET, [ROUTES[0], b"<sip:p3;lr>"], Validity.BAD_ROUTES),
         (TARGET, [], Validity.BAD_ROUTES),
     ],
 )
@@ -947,6 +993,7 @@ def test_a_profile_that_is_locked_lets_nobody_in_and_is_left_by_the_sweep(hands)
 def test_a_dialog_that_comes_back_joins_again(hands):
     dialog = hands.create()
     dialog.provisional(response(180), b"s:2", b"192.0.2.2:5060")
+    assert dialog.join(b"caller", b"alice", 0)
     assert dialog.join(b"all", b"", 1)
     assert dialog.failed(408)
     assert hands.members.size(b"all\0", 0) == 0
@@ -957,6 +1004,7 @@ def test_a_dialog_that_comes_back_joins_again(hands):
     assert record.state == DialogState.CONFIRMED_NA
     assert (record.ended_ms, record.end_reason, record.end_code) == (0, EndReason.NONE, 200)
     assert hands.members.size(b"all\0", 0) == 2, "there are two calls, whatever the limit"
+    assert hands.members.size(b"caller\0alice", 0) == 1
 
 
 def test_a_call_whose_record_is_being_written_does_not_come_back(hands):
@@ -1007,6 +1055,12 @@ def test_members_without_a_dialog_are_swept_out(hands):
     assert sweep.sweep_profiles() == 3
     assert hands.one.store.profiles.members(b"all", b"") == [did_of(kept.payload)]
     assert hands.count("sipherd:profile_members_swept") == 3
+
+
+def test_a_member_stays_whose_call_shares_its_bucket_with_others(hands):
+    assert all(hands.create(number).join(b"all", b"", 0) for number in range(90))
+    hands.other.store.set_time(WALL_MS + 6_000)
+    assert Sweep(hands.other).sweep_profiles() == 0
 
 
 def test_the_sweep_frees_the_place_that_a_worker_has_died_over_as_a_call_joined(hands):
@@ -1075,6 +1129,8 @@ def test_the_contact_of_the_answer_counts(hands):
         (b"Contact: <sip:b@192.0.2.2>;x\r\n", False),
         (b"Contact: <sip:b@192.0.2.2;x>\r\n", False),
         (b'Contact: "b" <sip:b@192.0.2.2>\r\n', False),
+        (b"Contact: <sip:b@192.0.2.22\r\n", False),
+        (b"Contact: xsip:b@192.0.2.2>\r\n", False),
         (b"Contact: <\r\n", False),
         (b"Contact:\r\n", False),
         (b"", False),
@@ -1261,9 +1317,9 @@ def test_a_call_is_looked_at_when_its_ack_has_to_have_come():
     record = talking()
     record.state = DialogState.CONFIRMED_NA
     assert next_due(record, T0, EVERY) == T0 + 60
-    record.callees = [Leg(b"a", state=DialogState.CONFIRMED_NA), Leg(b"b", state=DialogState.EARLY)]
+    record.callees = [Leg(b"a", state=DialogState.EARLY), Leg(b"b", state=DialogState.CONFIRMED_NA)]
     presume_ack(record)
-    assert [leg.state for leg in record.callees] == [DialogState.CONFIRMED, DialogState.EARLY]
+    assert [leg.state for leg in record.callees] == [DialogState.EARLY, DialogState.CONFIRMED]
     assert next_due(record, T0, EVERY) == record.timeout_at
 
 
@@ -1342,6 +1398,13 @@ def test_a_crowded_table_keeps_calls_that_go_on_and_graves_of_this_second(tmp_pa
     store.set_time(WALL_MS + 3_000)
     assert (sweep.sweep_graves(0), hands.table.count) == (1, 85)
     assert hands.count("sipherd:dialogs_forgotten") == 1
+
+
+def test_only_the_places_on_gateways_are_divided_between_nodes(hands):
+    """An operator's own profile of a name that is ours as well stays as it is declared."""
+    profiles = Profiles(hands.members, ("user",), ("parked",), divided=True)
+    keys = [profiles.key(*each) for each in ((b"user", b"a"), (b"parked", b""), (b"gateway", b"a"))]
+    assert [profiles.enter(key, bytes(16), 1, 5, 0) for key in keys] == [True, True, False]
 
 
 def test_the_values_of_a_profile_are_not_those_of_one_with_a_longer_name(hands):

@@ -68,6 +68,7 @@ def test_who_refused_a_call_stands_in_its_event_unless_somebody_has_answered():
         (b"sips:+4930@[2001:db8::1]:5061;x=y", b"+4930@[2001:db8::1]"),
         (b"tel:+4930111;phone-context=x", b"+4930111"),
         (b"sip:example.com", b"example.com"),
+        (b"alice@example.com", b"alice@example.com"),
         (b"sip:a@192.0.2.9:9090", b"a@192.0.2.9"),
         (b"sip:" + b"x" * 300, b"x" * LONGEST),
     ],

@@ -51,10 +51,10 @@ def test_who_has_named_no_contact_has_no_user_to_keep():
 
 
 def test_each_side_sees_the_address_of_its_own_network():
-    hidden = Hidden(b"t", ours=b"<sip:10.0.0.1;lr;did=1.2.3>, <sip:203.0.113.1:5070;lr;did=1.2.3>")
+    hidden = Hidden(b"t", ours=b"<sip:10.0.0.1;lr;did=1.2.3>, <sip:203.0.113.1:50601;lr;did=1.2.3>")
     to_caller, to_callee = (contact_here(hidden, to, CONTACT) for to in (TO_CALLER, TO_CALLEE))
     assert to_caller == b"<sip:10.0.0.1;did=1.2.3;th=1>", "the callee reads it"
-    assert to_callee == b"<sip:203.0.113.1:5070;did=1.2.3;th=2>"
+    assert to_callee == b"<sip:203.0.113.1:50601;did=1.2.3;th=2>"
 
 
 @pytest.mark.parametrize("uri", [b"sip:bob@h", b"sip:bob.th.2@h", b"sip:h;x=.th.1"])

@@ -48,6 +48,8 @@ def test_where_a_contact_is_reached(contact, told, seen, reached):
         (SEEN, "192.168.1.7:5060;rport", "192.168.1.7:5060", SEEN),
         (SEEN, "203.0.113.7:5060;rport", "203.0.113.7", SEEN),
         (SEEN, "203.0.113.7", "203.0.113.7:5060", ""),  # sends from another port, listens there
+        (SEEN, "203.0.113.7;rport", "203.0.113.7", SEEN),
+        ("203.0.113.7:5060", "203.0.113.7;rport", "203.0.113.7:5062", ""),
         (SEEN, "203.0.113.7:1024;rport", "203.0.113.7", ""),
         (SEEN, "203.0.113.7:1024;rport", "192.168.1.7", SEEN),
         (SEEN, "198.51.100.1", "198.51.100.1", SEEN),

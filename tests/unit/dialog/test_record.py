@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from proxy.dialog import layout
@@ -79,9 +79,11 @@ def test_what_is_encoded_is_decoded():
 
 
 @given(st.integers(0, 2**64 - 1), st.integers(0, 2**32 - 1), st.integers(1, 0xFFFF))
+@example(0xABC, 0xFEDC_BA98, 0xABCD)
 def test_a_did_has_one_text(counter, epoch, node):
     """A number with the highest bit is OpenSIPS' `dlg_id`."""
-    for number in (counter, counter | 1 << 63, 0x8000_0010_0000_0010, 0x8000_000F_0000_000F):
+    edges = 0x8000_0010_0000_0010, 0x8000_000F_0000_000F
+    for number in (counter & ~(1 << 63), counter | 1 << 63, *edges):
         record = DialogRecord(KEY, node=node, epoch=epoch, counter=number, state=1)
         assert did_text(encode(record)) == record.did.encode()
 
@@ -115,6 +117,31 @@ def test_legs_are_added_and_found():
         assert leg_string(payload, at, layout.LEG_TAG) == b"tag%d" % number
     assert find_leg(payload, b"tag") == find_leg(payload, b"tag55") == -1
     assert string(payload, layout.TO_URI) == b"to"
+
+
+def test_a_record_may_outgrow_64_kib():
+    """16 callees with descriptions do; so may a CSeq outgrow 16 bits."""
+    record = full()
+    record.callees = [Leg(b"t%d" % n, routes=b"r" * 999, sdp=b"s" * 4_096) for n in range(15)]
+    payload = with_leg(encode(record), 2, 2**31 - 1, 2**40, b"last", b"c", b"", b"s", b"d", b"")
+    last = Leg(b"last", b"c", b"", b"s", 2, caller_cseq=2**31 - 1, answered_ms=2**40)
+    last.destination = b"d"
+    record.callees.append(last)
+    assert payload == encode(record)
+    leg = find_leg(payload, b"last")
+    assert leg == layout.HEAD + 15 * layout.LEG
+    record.to_uri, last.contact = b"sip:x", b"sip:y"
+    payload = with_string(payload, layout.TO_URI, b"sip:x")
+    payload = with_leg_string(payload, leg, layout.LEG_CONTACT, b"sip:y")
+    assert (payload, decode(KEY, payload)) == (encode(record), record)
+    assert is_plausible_record(payload)
+    last.contact = b"sip:\n"
+    assert not is_plausible_record(encode(record))
+    beyond = bytearray(payload)
+    beyond[leg + layout.LEG_AT_STRINGS + 2] += 1
+    assert not is_sound(bytes(beyond))
+    assert DialogCodec().sound(bytes(buried(encode(replace(record, state=5)))))
+    assert is_sound(begin(bytes(16), 1, 1, 1, 1, 1, 0, 1, 0, (b"x" * 40_000,) * 2))
 
 
 def test_any_string_is_replaced_by_any_other():
@@ -155,7 +182,7 @@ def test_a_later_field_is_one_line_and_stays_where_nobody_knows_it():
     texts = form.write(bytearray(layout.LEG), NextLeg(b"bob", colour=b"red"))
     record = full()
     record.callees = [Leg(b"bob", unknown=pairs(texts[-1]))]
-    record.unknown = [(b"weather", b"\r\n" * 3_000)]
+    record.unknown = [(b"weather", b"\r\n" * 3_000), (b"wind", b"")]
     payload = with_leg(encode(record), 2, 1, 1, b"carol", b"c", b"", b"s", b"d", b"")
     payload = with_string(with_string(payload, layout.TO_URI, b"x" * 99), layout.SDP, b"")
     assert is_plausible_record(payload)
@@ -198,13 +225,23 @@ def test_damage_is_seen():
         decode(KEY, b"")
 
 
+def test_two_callees_do_not_share_their_strings():
+    """A change of those of one would spoil those of the other."""
+    payload = bytearray(encode(DialogRecord(KEY, callees=[Leg(b"a", state=2)] * 2)))
+    assert is_plausible_record(bytes(payload))
+    payload[layout.HEAD + layout.LEG_AT_STRINGS] += 1
+    assert not is_plausible_record(bytes(payload))
+
+
 def test_what_a_record_cannot_hold_is_refused():
     payload, long = encode(full()), b"x" * 0x10000
     for field in (layout.FROM_URI, layout.TO_URI):
-        assert string(with_string(payload, field, long[1:]), field) == long[1:]
+        grown = with_string(payload, field, long[1:])
+        assert (string(grown, field), decode(KEY, grown).callees) == (long[1:], full().callees)
         with pytest.raises(CorruptRecord, match="longer than 65535"):
             with_string(payload, field, long)
     assert decode(KEY, encode(DialogRecord(KEY, to_uri=long[1:]))).to_uri == long[1:]
+    assert is_sound(with_leg(payload, 2, 1, 1, b"tag", b"", long[1:], b"", b"", b""))
     with pytest.raises(CorruptRecord, match="longer than 65535"):
         with_leg(payload, 2, 1, 1, b"tag", b"", long, b"", b"", b"")
     for name, value in (("from_uri", long), ("profiles", [(b"p", b"%d" % n) for n in range(256)])):

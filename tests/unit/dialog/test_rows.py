@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from base64 import b64encode
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
 from datetime import date
@@ -105,6 +106,16 @@ def test_a_column_has_as_much_of_a_text_as_fits():
     row = dialog_row(record)
     assert row["from_uri"] == "\ufffd" + "x" * 254
     assert dict(split(row["vars"]))[b"ucSDP"] == b"v=1", "of the callee that is up"
+    long = b"x" * 400
+    sides = {"caller": Leg(long, long, long), "callees": [Leg(long, long, long)]}
+    names = dict.fromkeys(("from_uri", "to_uri", "mangled_from_uri", "mangled_to_uri"), long)
+    row = dialog_row(up(key=long + b"\0from", profiles=[(b"n", b"v" * 95)] * 4, **sides, **names))
+    for size, columns in (
+        (64, ("from_tag", "to_tag")),
+        (255, ("callid", "caller_contact", "callee_contact", *names)),
+        (400, ("caller_route_set", "callee_route_set", "profiles")),
+    ):
+        assert {len(row[column]) for column in columns} == {size}
 
 
 def test_no_variable_of_a_policy_passes_for_the_version():
@@ -171,11 +182,12 @@ def test_a_row_of_opensips_alone():
     row = dialog_row(up()) | {
         "vars": b"account#1#4711|end_headers#1#X: 1|big#1#%b|cut\\|off#x" % (b"x" * 4_083),
         "caller_contact": "<sip:a@h>;x",
+        "callee_contact": "<sip:b@h>",
     }
     found = read_row(row)
     assert (found.epoch, found.version, version_of(row)) == (0, 0, 0)
     assert (found.call_id, found.caller.tag, found.callees[0].tag) == (b"call@host", b"from", b"to")
-    assert found.caller.contact == b"sip:a@h"
+    assert (found.caller.contact, found.callees[0].contact) == (b"sip:a@h", b"sip:b@h")
     assert found.variables == {b"account": b"4711"}
     assert found.callees[0].caller_cseq == found.invite_cseq == 9
     assert decode(found.key, encode(found)).timeout_at == 1_700_040_000
@@ -342,6 +354,12 @@ def test_vars_never_outgrows_its_column():
         record.callees[0].sdp = b"s" * size
         assert len(dialog_row(record)["vars"]) <= VARS_BYTES
     assert stored(record).callees == [Leg(b"t0")], "of those who only ring the first stays"
+    sizes = set()
+    for size in range(40_500, 42_500, 20):  # of what cannot be left out
+        record.plan = b"p" * size
+        with suppress(CorruptRecord):
+            sizes.add(len(dialog_row(record)["vars"]))
+    assert VARS_BYTES - 50 < max(sizes) <= VARS_BYTES
 
 
 def test_a_large_call_goes_without_its_session_descriptions():
@@ -401,8 +419,8 @@ def test_what_opensips_emptied_is_known():
 def test_what_only_opensips_uses_comes_back():
     theirs = {
         "dlg_id": 8436921820443,
-        "vars": b"cct#1#|uCSDP#1#v=0|Cct#1#Contact: <sip:x>|units#2#42|customer#1#gold\\|x|",
-        "profiles": "all#1#|caller/b#1#alice|",
+        "vars": b"cct#1#|uCSDP#1#v=0|Cct#1#Contact: <sip:x>|units#2#42|plan#1#gold\\|x|n#2#7|",
+        "profiles": "all#1#|caller/b#1#jörg|trunk/s#1#|",
         "script_flags": "PREPAID",
         "module_flags": 2,
         "flags": 24856 | 1 << 9 | 1 << 20,
@@ -411,9 +429,9 @@ def test_what_only_opensips_uses_comes_back():
     row = dialog_row(up()) | theirs
     found = read_row(row)
     assert found.did == "ca7.b156abf5"
-    assert found.profiles == [(b"all", b""), (b"caller", b"alice")]
+    assert found.profiles == [(b"all", b""), (b"caller", "jörg".encode()), (b"trunk", b"")]
     shown = {name: value for name, value in found.variables.items() if name != KEPT}
-    assert shown == {b"units": b"42", b"customer": b"gold|x"}
+    assert shown == {b"units": b"42", b"plan": b"gold|x", b"n": b"7"}
     found.node, found.version = 7, 9
     again = dialog_row(decode(found.key, encode(found)))
     assert {name: again[name] for name in theirs} == theirs | {
@@ -422,7 +440,7 @@ def test_what_only_opensips_uses_comes_back():
     }
     assert dialog_row(replace(found, profiles=[]))["profiles"] is None
     kinds = {name: (kind, value) for name, kind, value in typed(again["vars"])}
-    assert kinds[b"units"] == (b"2", b"42")
+    assert (kinds[b"units"], kinds[b"n"]) == ((b"2", b"42"), (b"2", b"7"))
     assert kinds[b"Cct"] == (b"1", b"Contact: <sip:x>")
     assert b"uCSDP" not in kinds
 

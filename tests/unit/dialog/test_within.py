@@ -14,6 +14,7 @@ from proxy.dialog.record import key_of
 from proxy.dialog.soundness import is_plausible_record
 from proxy.dialog.within import HEADER_LINES, Content, request_within, way_to
 from proxy.errors import BadMessage
+from proxy.shm.named_values import listed
 from proxy.sip.header_ids import CONTACT, ROUTE
 from proxy.sip.headers import parse_name_addr
 from proxy.sip.message import Message, parse
@@ -73,12 +74,26 @@ def test_each_side_is_shown_the_names_that_it_has_seen(to_caller, names, contact
     assert not made(record, to_caller, "ACK").has(CONTACT)
 
 
+def test_a_body_has_the_type_that_is_given():
+    notify = made(call(), True, "NOTIFY", body=b"SIP/2.0 200 OK", content_type=b"message/sipfrag")
+    assert b"\r\nContent-Type: message/sipfrag\r\n" in notify.data
+
+
+@pytest.mark.parametrize(("to_caller", "user", "side"), [(True, b"bob", 2), (False, b"alice", 1)])
+def test_in_a_hidden_call_our_contact_leads_to_the_other_side(to_caller, user, side):
+    record = call()
+    record.hidden = listed([(b"", b"tu "), (b"b-tag", b"<sip:192.0.2.100;lr;did=1.2>")])
+    contact = made(record, to_caller, "UPDATE").header(CONTACT)
+    assert contact == b"<sip:%b@192.0.2.100;did=1.2;th=%d>" % (user, side)
+
+
 def test_a_loose_route_set_stays_in_front_of_the_target():
-    record = call(routes=b"<sip:p1.example.net;lr>, <sip:p2.example.net;lr>")
+    routes = [b"<sip:p%d.example.net;lr>" % number for number in (1, 2, 3)]
+    record = call(routes=b", ".join(routes))
     assert way_to(record.callees[0]).next_hop == b"sip:p1.example.net;lr"
     bye = made(record, False, "BYE")
     assert bye.request_uri == b"sip:bob@192.0.2.2"
-    assert bye.values(ROUTE) == [b"<sip:p1.example.net;lr>", b"<sip:p2.example.net;lr>"]
+    assert bye.values(ROUTE) == routes
 
 
 def test_a_strict_router_is_the_request_uri():
@@ -217,6 +232,15 @@ def test_the_last_number_there_is(to_caller):
     leg = Leg(cseq=0x7FFFFFFE, caller_cseq=0x7FFFFFFE)
     assert [take_number(leg, to_caller) for _ in range(2)] == [0x7FFFFFFF, 0]
     assert is_plausible_record(encode(DialogRecord(KEY, callees=[leg]))), "other nodes take it"
+
+
+@pytest.mark.parametrize("to_caller", [True, False])
+def test_a_request_that_is_sent_once_more_is_answered_under_its_own_number(to_caller):
+    """After a challenge, though its sender has used later numbers meanwhile."""
+    direction = Direction(to_caller, 6)
+    direction.send(3)
+    sent = take_number(direction.leg, to_caller, 7)
+    assert (sent, direction.passed(7)) == (direction.seen + 1, sent)
 
 
 def test_an_invite_that_went_on_under_another_number_is_counted_on_from_there():
