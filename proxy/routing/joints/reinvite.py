@@ -52,8 +52,9 @@ class Reinvite(Timed):
 
     @property
     def said(self) -> bytes:
-        """The description in the answer."""
-        return b"" if self.reply is None else description_of(self.reply)
+        """The description in a 2xx; that in a refusal is no offer (RFC 3261 §21.4.26)."""
+        reply = self.reply
+        return b"" if reply is None or reply.status >= 300 else description_of(reply)
 
     def begin(self) -> None:
         """Send it, or once more after a death."""

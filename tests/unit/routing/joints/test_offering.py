@@ -387,6 +387,8 @@ def test_who_is_moved_makes_no_offer_or_gives_no_answer(tmp_path, policy, status
     assert office.news(office.third) == ["ACK", "BYE"]
     told = 488 if policy or status == 200 else status
     assert b" %d " % told in office.second.last("NOTIFY").body
+    assert office.news(office.carrier) == ["INVITE", "ACK"], "a refusal makes no offer"
+    assert office.news(office.second) == ["NOTIFY"]
     office.send(office.carrier, office.carrier.in_dialog("INFO"))
     assert office.news(office.second)[-1] == "INFO"
 
