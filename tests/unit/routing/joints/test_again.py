@@ -97,6 +97,17 @@ def test_a_ping_repeats_nothing_that_was_said_before_a_transfer(tmp_path):
     assert office.news(office.carrier) == office.news(office.third) == ["OPTIONS"]
 
 
+def test_what_crosses_takes_the_route_of_the_other_call(tmp_path):
+    office = Moving(tmp_path)
+    third, edge = office.third, b"<sip:192.0.2.3;lr>"
+    answer = third.reply(200, "INVITE", SDP, body=THIRD)
+    office.send(third, answer.replace(b"Record-Route: ", b"Record-Route: %b, " % edge, 1))
+    office.turn()
+    office.answer(office.carrier, CARRIER)
+    office.send(office.carrier, office.carrier.in_dialog("INFO"))
+    assert third.last("INFO").named(b"Route") == [edge]
+
+
 def test_an_ack_of_who_has_left_does_not_cross(tmp_path):
     office, _ = joined(tmp_path)
     office.send(office.second, office.second.in_dialog("ACK"))

@@ -109,6 +109,20 @@ def test_without_music_he_is_on_hold(tmp_path, status):
     assert_given_back(office)
 
 
+def test_of_two_media_servers_the_one_that_has_answered_is_let_go_with_the_call(tmp_path):
+    """He has yet to take its offer, so it has had no ACK."""
+    office = Waiting(tmp_path)
+    carrier, media = office.carrier, office.media
+    office.answer(carrier, status=488)
+    office.send(media, media.reply(180, "INVITE", tag="rings"))
+    office.answer(media, MUSIC)
+    office.send(carrier, carrier.in_dialog("BYE"))
+    assert {(one.method, one.to_tag) for one in media.received if one.to_tag} == {
+        ("ACK", b"moh"),
+        ("BYE", b"moh"),
+    }
+
+
 def test_the_new_party_may_answer_first(tmp_path):
     office = Waiting(tmp_path)
     third, carrier, media = office.third, office.carrier, office.media

@@ -1,5 +1,7 @@
 """Session timers (RFC 4028) while the new party of a transfer rings for minutes, and after it."""
 
+from dataclasses import replace
+
 import pytest
 
 from proxy.dialog.joint import plan_in
@@ -117,8 +119,9 @@ def test_a_refresh_has_his_last_answer_at_its_second_unless_somebody_has_hung_up
     plan.brought_as, plan.brought, plan.held = 1, b"an offer", b"a later answer"
     due = timers_of(record)[True].due
     assert [to_renew(record, plan, now) for now in (due - 1, due)] == [b"", plan.held]
-    plan.hung_up = 1
-    assert to_renew(record, plan, due) == b""
+    assert to_renew(record, replace(plan, hung_up=1), due) == b""
+    record.timers = record.timers.replace(b"INVITE", b"UPDATE")
+    assert to_renew(record, plan, due) == b"", "he takes an UPDATE"
 
 
 def test_a_media_server_and_the_new_party_wait_for_the_answer_to_a_refresh(tmp_path):
@@ -213,3 +216,12 @@ def test_who_is_parked_and_knows_no_update_is_told_what_he_has_heard_last(tmp_pa
     office.world.wait(45), Telling(office.world.joints).sweep()
     (refresh,) = [each.message for each in office.world.collect()]
     assert (refresh.method, refresh.body) == ("INVITE", answer.body)
+
+
+def test_a_refresh_of_who_is_on_hold_that_has_crossed_something_holds_nothing_up(tmp_path):
+    office = Timed(tmp_path, policies.holds)
+    office.react("carrier")
+    assert office.asked_after(45) == ["INVITE"]
+    office.react("carrier", 491)
+    office.answer(office.third, SAID["103"])
+    assert office.carrier.last("INVITE").body.decode() == SAID["103"]
