@@ -250,6 +250,15 @@ def test_who_asks_in_a_call_that_is_over_hears_so(tmp_path):
         assert [each.status for each in answers if not each.is_request] == [481]
 
 
+def test_he_hears_music_while_who_has_been_consulted_is_asked(tmp_path):
+    """Who transfers has hung up. The seed gives the call an engine."""
+    office = Consulting(tmp_path, policies.renegotiates, random.Random(1))
+    told = office.engines.engine.told
+    before = len(told)
+    office.hang_up("102"), office.turn()
+    assert [each.split()[0] for each in told[before:]] == ["play"]
+
+
 def elsewhere(name: str) -> str:
     """What a phone says of its media if they have moved."""
     return SAID[name].replace("000 RTP", "002 RTP")
