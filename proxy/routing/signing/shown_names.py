@@ -7,9 +7,10 @@ who has called it. So does the caller's Contact, where a gateway has got our nam
 
 from __future__ import annotations
 
+from proxy.errors import BadMessage
 from proxy.routing.signing.seal import opened, sealed
 from proxy.routing.signing.signer import Signer
-from proxy.sip.headers import contact_uri
+from proxy.sip.headers import parse_contacts
 
 NAMES = b";names="
 CALLER_AT = b";caller-at="
@@ -32,7 +33,11 @@ def names_in(
 
 def contact_by(value: bytes, place: bytes) -> bytes:
     """A Contact with the same user at another place: host, port and parameters."""
-    uri = contact_uri(value)
-    login, at, _ = uri.rpartition(b"@")
-    named = (login if at else uri.partition(b":")[0]) + (at or b":") + place
-    return b"<" + named + b">" + value.partition(b">")[2]
+    try:
+        first = parse_contacts([value])[0]
+    except BadMessage:
+        return b"<sip:" + place + b">"
+    login, at, _ = first.uri.rpartition(b"@")
+    named = (login if at else first.uri.partition(b":")[0] or b"sip") + (at or b":") + place
+    params = b";" + first.params if first.params else b""
+    return b"<" + named + b">" + params + value.partition(first.raw)[2]

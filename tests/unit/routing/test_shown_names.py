@@ -38,6 +38,11 @@ def test_what_is_not_ours_says_nothing():
     [
         (b"<sip:alice@10.0.0.1:5062;ob>;expires=9", b"<sip:alice@pbx.example>;expires=9"),
         (b'<sip:10.0.0.1:5062>;+sip.instance="<u>"', b'<sip:pbx.example>;+sip.instance="<u>"'),
+        (b'"Desk -> 5" <sip:alice@10.0.0.1>;isfocus', b"<sip:alice@pbx.example>;isfocus"),
+        (b'sip:alice@10.0.0.1;+sip.instance="<u>"', b'<sip:alice@pbx.example>;+sip.instance="<u>"'),
+        (b"<sips:10.0.0.1>, <sip:b@x>", b"<sips:pbx.example>, <sip:b@x>"),
+        (b"<sip:alice@10.0.0.1", b"<sip:pbx.example>"),
+        (b"*", b"<sip:pbx.example>"),
     ],
 )
 def test_a_contact_at_another_place(contact, there):
