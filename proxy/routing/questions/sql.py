@@ -79,7 +79,7 @@ class SqlChanging(Pending):
 
     def finish(self, result: Any) -> None:
         """The storage process has answered, or it is too late."""
-        if answer_of(result).failure:
+        if not self.done and answer_of(result).failure:
             self.counters.add(SQL_QUERY_FAILURES, 1)
         super().finish(result)
 

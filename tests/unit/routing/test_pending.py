@@ -34,6 +34,7 @@ from proxy.routing.questions.http_lookup import (
 from proxy.routing.questions.pending import LATE, Pending, rounded
 from proxy.routing.questions.sql import (
     SqlAnswer,
+    SqlChanging,
     SqlQueries,
     answer_of,
     decode_query,
@@ -448,6 +449,16 @@ def test_what_is_no_change(statement, reason):
 def test_what_is_a_change(verb):
     statement = f"{verb} routes … :a"
     assert decode_query(encode_change(statement, {"a": 1}, 0.5)) == (0.5, statement, {"a": 1})
+
+
+def test_a_change_that_is_refused_after_its_time_is_one_failure(tmp_path):
+    world = World(tmp_path)
+    change = SqlChanging(world.worker.counters)
+    world.worker.pendings.begin(change, 1, world.now)
+    world.wait(2)
+    change.finish(StorageResult(Status.FAILED, []))
+    assert change.outcome().failure == "no answer in time"
+    assert world.count("sipherd:sql_query_failures") == 1
 
 
 def test_a_query_has_so_many_values():
