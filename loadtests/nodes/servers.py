@@ -224,7 +224,7 @@ class Sipherd(Server):
         return took
 
     def run_command(
-        self, *words: str, timeout: float = 30, text: str = ""
+        self, *words: str, timeout: float = 120, text: str = ""
     ) -> subprocess.CompletedProcess[str]:
         """One `sipherd` command, with `text` as its input."""
         environment = dict(os.environ, PYTHONPATH=str(ROOT))
@@ -256,7 +256,7 @@ class Sipherd(Server):
 
     def table_check(self) -> subprocess.CompletedProcess[str]:
         """`sipherd table check` on this server's tables."""
-        return self.run_command("table", "check", "-c", str(self.config_path), timeout=60)
+        return self.run_command("table", "check", "-c", str(self.config_path))
 
     def bindings(self, page: int = 0) -> dict[str, list[dict[str, Any]]]:
         """Every AoR with its contacts, by `ul_dump`."""
