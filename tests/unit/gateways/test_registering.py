@@ -121,8 +121,11 @@ def test_a_third_party_may_register_with_parameters_of_its_own(carrier: Carrier)
 
 
 def test_a_login_is_given_once_and_again_for_an_old_nonce(carrier: Carrier) -> None:
-    (second,) = carrier.answer(carrier.register(), 401, **ASKING)
+    first = carrier.register()
+    carrier.answer(first, 100)
+    (second,) = carrier.answer(first, 401, **ASKING)
     assert second.message.cseq == 9
+    assert second.message.branch != first.message.branch
     assert 'uri="sip:provider.example"' in (second.header("Authorization") or "")
     assert carrier.state == "AUTHENTICATING"
     stale = {"WWW-Authenticate": ASKING["WWW-Authenticate"].replace("n1", "n2") + ", stale=true"}
@@ -199,6 +202,8 @@ def test_a_registration_is_a_sign_of_life_and_comes_from_where_calls_do(carrier:
 def test_one_that_takes_us_for_no_time_has_refused(carrier: Carrier) -> None:
     carrier.answer(carrier.register(), 200, Contact=ours(0))
     assert carrier.state == "REGISTRAR_ERROR"
+    said = {"gateway": "north", "status": 200, "times": 1}
+    assert carrier.kit.log == [f"registration at gateway failed {said}"]
 
 
 @pytest.mark.parametrize(

@@ -88,6 +88,16 @@ def test_an_invite_that_was_given_up_is_told_no_more(tmp_path):
     assert (asking.told, asking.got) == ([0], ["INVITE", "CANCEL", "ACK"])
 
 
+def test_a_late_2xx_to_an_invite_that_was_given_up_gets_its_ack_each_time(tmp_path):
+    asking = Asking(tmp_path, "INVITE")
+    asking.send_to()
+    asking.reply(180)
+    for seconds in (60, 10):
+        asking.see(asking.world.wait(seconds))
+        asking.reply(200)
+    assert [each.method for each in asking.bob.received].count("ACK") == 2
+
+
 def test_each_2xx_gets_its_ack(tmp_path):
     asking = Asking(tmp_path, "INVITE")
     asking.send_to()

@@ -88,10 +88,11 @@ def test_no_priority_helps_where_no_namespace_is_named():
     assert (names.has(parse(data)), names.are_in(data)) == (False, False)
 
 
+@pytest.mark.parametrize("desk", ["112", "911"])
 @pytest.mark.parametrize("uri", ["sip:112@example.com", "urn:service:sos"])
-def test_an_overloaded_server_takes_it(tmp_path, uri):
+def test_an_overloaded_server_takes_it(tmp_path, uri, desk):
     world = World(tmp_path)
-    help_desk = Telephone("112", address("192.0.2.9:5060"))
+    help_desk = Telephone(desk, address("192.0.2.9:5060"))
     world.deliver(help_desk.register(), help_desk.at)
     alice = Telephone("alice", ALICE)
     *_, unknown = world.deliver(alice.request("INVITE", "sip:bob@example.com"), ALICE)
@@ -100,7 +101,7 @@ def test_an_overloaded_server_takes_it(tmp_path, uri):
     refused = world.deliver(alice.request("INVITE", "sip:bob@example.com"), ALICE)
     assert [str(one) for one in refused] == ["192.0.2.1:5060 503 Service Unavailable"]
     taken = world.deliver(alice.request("INVITE", uri), ALICE)
-    assert str(taken[-1]) == "192.0.2.9:5060 INVITE sip:112@192.0.2.9:5060"
+    assert str(taken[-1]) == f"192.0.2.9:5060 INVITE sip:{desk}@192.0.2.9:5060"
 
 
 POLICY = """

@@ -222,7 +222,11 @@ def test_a_domain_that_declines_udp_is_reached_by_what_it_offers():
     }
     hop = NextHop(b"example.com", 0, b"")
     declined = Located((), "the domain offers no SIP over UDP")
-    assert search(hop, zone, transports=(UDP, TCP))[0] == declined
+    silent = Located((), "DNS does not answer")
+    refusal = zone[b"_sip._udp.example.com", "SRV"]
+    for by_tcp, located in ((DnsAnswer(), declined), (refusal, declined), (FAILED, silent)):
+        zone[b"_sip._tcp.example.com", "SRV"] = by_tcp
+        assert search(hop, zone, transports=(UDP, TCP))[0] == located
     zone[b"_sip._tcp.example.com", "SRV"] = DnsAnswer((Srv(0, 0, 5070, b"example.com"),), 60)
     (target,) = search(hop, zone, transports=(UDP, TCP))[0].targets
     assert target.reach == b"192.0.2.1:5070;transport=tcp"

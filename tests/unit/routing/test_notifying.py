@@ -32,7 +32,7 @@ def tell(flow: Flow, number: int, left: int = 60, received: bytes = b"") -> list
 def test_a_watcher_is_told_by_the_connection_that_he_has_now(flow):
     flow.run(["connect alice"])
     before = flow.phones["alice"].at.reach
-    flow.run(["connect alice", "register alice"])
+    flow.run(["connect alice", 'register alice headers="Allow: NOTIFY"'])
     assert tell(flow, 1, received=before)[0].startswith("alice <- NOTIFY")
 
 

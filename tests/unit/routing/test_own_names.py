@@ -66,8 +66,9 @@ def test_a_name_is_asked_for_with_its_port_and_transport_and_an_address_not_at_a
     assert asked == [(b"sip1.example.net", 5070, b"udp")]
 
 
-def test_a_user_in_a_route_is_somebody_else(world):
-    route = "Route: <sip:somebody@sip1.example.net;lr>"
+@pytest.mark.parametrize("named", ["somebody@sip1.example.net", "sip1.example.net;transport=sctp"])
+def test_a_user_in_a_route_is_somebody_else_as_is_a_transport_that_we_lack(world, named):
+    route = f"Route: <sip:{named};lr>"
     invite = Telephone("alice", ALICE).request("INVITE", "sip:bob@example.com", headers=route)
     assert [one.line for one in world.deliver(invite, ALICE)] == ["403 Preload Route denied"]
 

@@ -504,7 +504,9 @@ def test_a_member_of_an_enumeration_travels_as_its_value():
         assert (found, type(found)) == (member.value, type(member.value))
 
 
-@pytest.mark.parametrize("fields", [[], [b"1"], [None, b"x"], [b"x", b"y"], [b"1", b"x", b"n"]])
+@pytest.mark.parametrize(
+    "fields", [[], [b"1"], [None, b"x"], [b"1", None], [b"x", b"y"], [b"1", b"x", b"n"]]
+)
 def test_what_is_no_question(fields):
     with pytest.raises(ValueError, match=r"cut short|invalid literal"):
         decode_query(fields)

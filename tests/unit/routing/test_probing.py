@@ -138,6 +138,21 @@ def test_a_name_lives_while_any_of_its_addresses_does(tmp_path, first, second, m
     assert probed.state(MISSES) == misses
 
 
+def test_each_address_of_a_name_is_asked_once_and_has_its_own_time(tmp_path):
+    probed, places = (
+        Probed(tmp_path, "pair"),
+        (*map(address, ("192.0.2.60:5060", "192.0.2.61:5060")),),
+    )
+    kit = probed.kit
+    kit.world.names[b"pair.example.net"] = places
+    (asked,) = probed.ask()
+    kit.advance(1.5)
+    kit.world.names[b"pair.example.net"] = places[::-1]  # SRV records are drawn anew each time
+    (again,) = kit.answer(asked, 503)
+    assert [each.to for each in (again, *kit.advance(1))] == [places[1]] * 2, "repeated after T1"
+    assert (kit.answer(again, 200), probed.state(MISSES)) == ([], 0)
+
+
 def test_who_has_been_taken_out_meanwhile_is_not_asked_or_heard(tmp_path):
     assert Probed(tmp_path, "another").ask() == []
     probed = Probed(tmp_path)

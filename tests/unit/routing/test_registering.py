@@ -19,6 +19,8 @@ OURS, OTHER = "<sip:us@192.0.2.100:5060>", "<sip:us@192.0.2.9>"
         ([f"Contact: {OTHER};expires=3000, {OURS};expires=60"], 60),
         (["Contact: <sip:us@192.0.2.100:5070>;expires=3000", f"Contact: {OURS};expires=60"], 60),
         (["Contact: <sip:they@192.0.2.100>;expires=3000", f"Contact: {OURS};expires=60"], 60),
+        (["Contact: <sip:they@>;expires=3000", f"Contact: {OURS};expires=60"], 60),
+        ([f"Contact: {OURS};expires=60", f"Contact: {OURS[:-1]};line=old>;expires=3000"], 60),
         ([f"Contact: {OTHER};expires=70"], 70),  # a single one, in its own way
         ([f"Contact: {OTHER};expires=70", f"Contact: {OTHER};expires=80"], 600),
         ([f"Contact: {OURS}", "Expires: 90"], 90),

@@ -145,6 +145,7 @@ def test_a_bad_uri_that_a_policy_meets_is_the_callers_fault(tmp_path):
         ("mailto:alice@example.com", "False False"),
         ("sipx:alice@example.com", "False False"),
         ("tel:1;x=@example.com", "False False"),
+        ("sip:alice@notexample.com", "False False"),
     ],
 )
 def test_nobody_is_a_colleague_who_would_not_be_asked_for_his_password(tmp_path, caller, said):
@@ -216,3 +217,15 @@ def test_the_number_that_is_routed_is_the_one_that_a_policy_has_made(tmp_path):
     steps = "request.change_uri(user='2')\nawait request.relay_to(request.routes())"
     kit = with_policy(tmp_path, steps, gateways=TWO, routes={"1": ["50"], "2": ["51"]})
     assert kit.request("INVITE", "sip:1@example.com")[-1].to.host == b"192.0.2.51"
+
+
+def test_who_names_our_host_without_our_port_is_no_colleague(tmp_path):
+    asked = "request.reply(200, f'{request.is_from_colleague} {request.is_from_us}')"
+    kit = with_policy(tmp_path, asked, listeners=("192.0.2.100:5070",))
+    sent = kit.request("OPTIONS", "sip:bob@192.0.2.100:5070", caller="sip:alice@192.0.2.100")
+    assert sent[-1].line == "200 False False"
+
+
+def test_nothing_is_relayed_behind_a_question_that_nobody_awaits(tmp_path):
+    kit = with_policy(tmp_path, "request.sleep(1)\nrequest.relay()")
+    assert [one.message.status for one in kit.request("MESSAGE", "sip:bob@192.0.2.2")] == [500]

@@ -242,7 +242,8 @@ def test_a_token_says_where_a_contact_is_reached(reach):
     token = flow_token(SIGNER, CALLEE, b"call", CONTACT, reach)
     assert parse_uri(b"sip:192.0.2.100:5060;lr" + token).param(b"callee")
     assert reach_in(SIGNER, token, CALLEE, b"call", CONTACT) == reach
-    assert reach_in(SIGNER, token, CALLEE, b"call", b"sip:10.0.0.5") == reach
+    for same in (b"sip:10.0.0.5", b"sip:bob@10.0.0.5:5060?Subject=x"):
+        assert reach_in(SIGNER, token, CALLEE, b"call", same) == reach
     assert reach_in(SIGNER, b";caller=x" + token + b";x=y", CALLEE, b"call", CONTACT) == reach
     other = flow_token(SIGNER, CALLEE, b"call", b"sip:another@10.0.0.9", b"203.0.113.9:1")
     assert reach_in(SIGNER, other + token, CALLEE, b"call", CONTACT) == reach, "of two phones"
@@ -278,6 +279,10 @@ def test_a_token_counts_for_nothing_else():
 
 def test_a_contact_that_leads_to_its_phone():
     assert contact_at(CONTACT, b"203.0.113.8:40001") == b"<sip:bob@203.0.113.8:40001;ob>"
+    assert (
+        contact_at(CONTACT, b"192.0.2.8:1;transport=tcp")
+        == b"<sip:bob@192.0.2.8:1;ob;transport=tcp>"
+    )
     for said in (b";ob", b";transport=ws;ob", b";ob;Transport=WS"):  # once: RFC 3261 §19.1.1
         flow = contact_at(b"sip:x@df7jal.invalid" + said, b"[2001:db8::9]:80;transport=wss;flow=1")
         assert flow == b"<sip:x@[2001:db8::9]:80;ob;transport=wss;flow=1>"

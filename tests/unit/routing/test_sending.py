@@ -6,6 +6,7 @@ import pytest
 
 from proxy.constants import STREAM_LISTENERS, TCP
 from proxy.limits.bounds import OWN_REQUEST_BYTES
+from proxy.registrar.lookup import lookup
 from proxy.routing.client.client_request import ClientRequest
 from proxy.routing.client.sending import Wanted, checked
 from proxy.routing.identity import Identity
@@ -79,6 +80,8 @@ def test_a_phone_gets_it_by_its_connection_while_that_is_open(tmp_path):
         assert table.is_bound(flow) is is_kept_open
     (sent,) = kit.request("OPTIONS", "sip:bob@example.com")
     assert (sent.to, sent.listener) == (place, STREAM_LISTENERS)
+    (phone,) = lookup(kit.world.location, b"eve@example.com", "", worker.wall)
+    assert phone.socket == b"192.0.2.100:5060;transport=tcp"
     table.close(1)
     assert kit.request("OPTIONS", "sip:bob@example.com")[-1].line == "200 480"
 
@@ -100,6 +103,7 @@ def test_its_call_id_leads_the_answers_to_this_worker(tmp_path):
         ((408, 486), (0, 486)),
         ((486, 408), (0, 486)),
         ((480, 408), (0, 480)),
+        ((408, 480), (0, 480)),
         ((480, 486), (0, 486)),
         ((486, 200), (0, 200)),
         ((486, 300), (0, 486)),
@@ -248,6 +252,7 @@ async def on_request(request):
     ("arguments", "status"),
     [
         ("'MESSAGE', 'sip:a@example.com', headers='Subject: x'", 500),
+        ("'MESSAGE', 'sip:a@example.com', headers='X: 1\\r\\nSubject: x'", 500),
         ("'MESSAGE', 'sip:a@example.com', headers='X: 1\\r\\n v : x\\r\\nto:x\\r\\n'", 500),
         (f"'MESSAGE', 'sip:a@a', headers='X: 1\\r\\n', body='x' * {OWN_REQUEST_BYTES - 5}", 500),
         (f"'MESSAGE', 'sip:a@a', headers='X: 1\\r\\n', body='x' * {OWN_REQUEST_BYTES - 6}", 299),

@@ -2,6 +2,7 @@
 
 import pytest
 
+from proxy.routing.signing.seal import opened, sealed
 from proxy.routing.signing.shown_names import contact_by, names_in, names_token
 from proxy.routing.signing.signer import Signer
 from proxy.sip.uri import parse_uri
@@ -16,6 +17,12 @@ def test_only_who_has_the_secret_reads_them():
     assert b"49301111" not in token
     assert names_in(SIGNER, b"call", b";callee=x" + token + b";x=y") == NAMES
     assert names_in(Signer(b"another one of sixteen"), b"call", token) == []
+
+
+def test_another_node_reads_any_bytes_and_for_their_call_alone():
+    texts, node = [b"\xff\x80 <sip:a@b>"], Signer(b"sixteen bytes or more")
+    token = sealed(SIGNER, b"call", texts, True)
+    assert [opened(node, bound, token, True) for bound in (b"call", b"")] == [texts, []]
 
 
 def test_what_is_kept_of_them_has_a_bound():

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.due import OPTIONS_PING
-from proxy.dialog.layout import LEG_ELSEWHERE
+from proxy.dialog.layout import BYE_TO_CALLEE, LEG_ELSEWHERE
 from proxy.dialog.rules import DialogRules
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.within import Content
@@ -347,16 +348,68 @@ def test_of_two_who_have_answered_each_gets_a_bye_and_only_who_has_his_ack_a_pin
     flow.run(["registered bob 192.0.2.2:5060", "registered desk 192.0.2.3:5060 user=bob"])
     flow.run(["invite alice bob", "reply bob 200", "reply desk 200", "ack alice tag=bob"])
     assert sent_by(flow, "wait 30") == ["alice <- OPTIONS", "bob <- OPTIONS"]
+    both = ["alice <- OPTIONS", "alice <- OPTIONS", "bob <- OPTIONS", "desk <- OPTIONS"]
+    answers = "reply alice 200 OPTIONS", "reply bob 200 OPTIONS"
+    assert sent_by(flow, *answers, "ack alice tag=desk", "wait 30") == both
     assert sent_by(flow, "end alice-2") == [*["alice <- BYE"] * 2, "bob <- BYE", "desk <- BYE"]
-
-
-def test_both_sides_may_get_a_request_of_the_same_number(flow: Flow) -> None:
+    flow.run(["reply desk 200 BYE"])
     (record,) = records(flow.world.dialog_table)
-    for to_caller in (False, True):
-        flow.world.joints.own.send(
-            record, record.callees[0], to_caller, "INFO", 9, print, Content()
-        )
-    assert [one.to for one in flow.world.collect()] == [flow.phones[n].at for n in ("bob", "alice")]
+    assert [leg.tag for leg in record.callees if leg.flags & BYE_TO_CALLEE] == [b"bob"]
+
+
+def test_each_side_of_each_dialog_may_get_a_request_of_the_same_number(flow: Flow) -> None:
+    (record,) = records(flow.world.dialog_table)
+    for leg in (record.callees[0], replace(record.callees[0], tag=b"other")):
+        for to_caller in (False, True):
+            flow.world.joints.own.send(record, leg, to_caller, "INFO", 9, print, Content())
+    sides = [flow.phones[name].at for name in ("bob", "alice")]
+    assert [one.to for one in flow.world.collect()] == sides * 2
+
+
+def test_the_ack_of_an_invite_of_our_own_does_not_repeat_its_offer(flow: Flow) -> None:
+    (record,), offer = records(flow.world.dialog_table), Content(b"X: 1\r\n", b"v=0\r\n")
+    flow.world.joints.own.send(record, record.callees[0], False, "INVITE", 9, print, offer)
+    flow.describe(flow.world.collect())
+    flow.run(["reply bob 200"])
+    got = [(each.method, each.named(b"X"), each.body) for each in flow.phones["bob"].received[-2:]]
+    assert got == [("INVITE", [b"1"], offer.body), ("ACK", [], b"")]
+
+
+@pytest.mark.parametrize("was_away", [False, True])
+@pytest.mark.parametrize("is_asked", [False, True])
+def test_a_ping_ends_a_call_unless_its_tag_was_elsewhere_meanwhile(tmp_path, is_asked, was_away):
+    async def policy(request: Request) -> None:
+        if not request.in_dialog:
+            request.create_dialog("p", tag="east")
+        request.relay()
+
+    settings = DialogSettings.model_validate({"enabled": True, "capacity": 16})
+    flow, cluster = Flow(tmp_path), ClusterPage.create(None, 1, ("east",))
+    cluster.set_tag(b"east", 5, active=True)
+    flow._world = World(tmp_path, policy, dialogs=settings, cluster=cluster)
+    flow.run(["phone alice 192.0.2.1:5060", "phone bob 192.0.2.2:5060"])
+    flow.run(["request alice INVITE sip:bob@192.0.2.2", "reply bob 200", "ack alice"])
+    if is_asked:
+        flow.world.joints.own.ask(records(flow.world.dialog_table)[0].key, to_caller=True)
+        flow.describe(flow.world.collect())
+    else:
+        flow.run(["wait 30", "sweep"])
+    if was_away:
+        cluster.set_tag(b"east", 7, active=True)
+    flow.run([f"reply {'alice' if is_asked else 'bob'} 481 OPTIONS"])
+    assert (records(flow.world.dialog_table)[0].state == DialogState.CONFIRMED) == was_away
+
+
+@pytest.mark.parametrize("code", [486, 487])
+def test_a_record_that_is_made_after_a_refusal_knows_how_it_ended(tmp_path, code):
+    policy = "await request.relay()\nawait request.sleep(1)\nrequest.create_dialog()"
+    kit = with_policy(tmp_path, policy, profiles=[])
+    kit.answer(kit.request("INVITE", "sip:bob@192.0.2.2")[-1], 486)
+    if code == 487:
+        kit.hang_up()
+    kit.advance(1.1)
+    (record,) = records(kit.world.dialog_table)
+    assert (record.state, record.end_code) == (DialogState.DELETED, code)
 
 
 def test_each_2xx_to_an_invite_of_our_own_is_heard_and_a_refusal_once(flow: Flow) -> None:
