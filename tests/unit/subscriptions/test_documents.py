@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.registrar.binding import Binding
-from proxy.subscriptions.documents import dialog_of, document
+from proxy.subscriptions.documents import dialog_of, document, party
 from proxy.subscriptions.notice import Notice
 from proxy.subscriptions.subscriptions import EVENT, TAG, WATCHED, WATCHER, name_of
 from proxy.subscriptions.user_calls import Part
@@ -31,10 +31,16 @@ def test_a_telephone_can_read_who_calls_whom(calls, name):
         assert other == (("sip:2@x" if calls else "sip:1@x") if shows_callers else None)
 
 
+@pytest.mark.parametrize(("uri", "shown"), [(b"sip:102@x", "102"), (b"sip:102@", "")])
+def test_a_side_is_shown_by_its_user_unless_its_uri_is_cut_off(uri, shown):
+    assert party(uri).startswith(f'<identity display="{shown}">{uri.decode()}</identity>')
+
+
 @pytest.mark.parametrize(
     ("event", "left", "kind", "state"),
     [
         (b"dialog;id=7", 1, b"dialog-info", b"active;expires=1"),
+        (b"dialog", 86_400, b"dialog-info", b"active;expires=86400"),
         (b"presence", 0, b"pidf", b"terminated;reason=timeout"),
     ],
 )
@@ -43,7 +49,7 @@ def test_a_notify_is_of_its_subscription(event, left, kind, state):
     watcher.instance, watcher.path = name_of(b"call", b"theirs"), b"<sip:192.0.2.9;lr>"
     watcher.socket = b"udp:192.0.2.1:5060"
     watcher.later = {EVENT: event, TAG: b"ours", WATCHED: b"sip:desk@x", WATCHER: b"sip:104@x"}
-    notice = Notice.decode(Notice(b"102@x", watcher, 7, left, b"<xml/>").encode())
+    notice = Notice.decode(Notice(b"102@x", watcher, 7, left, "<xmlé/>".encode()).encode())
     lines = (
         b"NOTIFY sip:104@192.0.2.4 SIP/2.0",
         b"Via: v",
@@ -57,9 +63,9 @@ def test_a_notify_is_of_its_subscription(event, left, kind, state):
         b"Event: " + event,
         b"Subscription-State: " + state,
         b"Content-Type: application/%b+xml" % kind,
-        b"Content-Length: 6",
+        b"Content-Length: 8",
         b"",
-        b"<xml/>",
+        "<xmlé/>".encode(),
     )
     way = notice.way(b"")
     assert notice.request(way, "NOTIFY", b"Via: v\r\n", b"192.0.2.1") == b"\r\n".join(lines)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import pytest
 
+from proxy.dialog.decoded import DialogRecord, encode
 from proxy.limits import bounds
 from proxy.limits.bounds import WATCHERS
-from proxy.registrar.expire import ExpiryHorizon
+from proxy.registrar.expire import ExpiryHorizon, alone
 from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
 from proxy.subscriptions import subscriptions
+from proxy.subscriptions.notifier import ASKED, AT_ONCE, Notifier
 from proxy.subscriptions.subscriptions import ACCOUNT
 from tests.scenarios.policies import record_all, with_registrar
 from tests.unit.subscriptions.office import DeskPhone, Office
@@ -205,6 +207,57 @@ def test_quick_changes_are_told_once_a_second_and_the_last_one_always(office):
     assert len(watcher.notified) - before == 4
     assert lit(office) == {}
     assert caller.lamps["102"] == "terminated"
+
+
+def test_the_pause_counts_from_what_was_told_last(office):
+    office.turn(1)
+    ring(office, "101", "102", seconds=0.8)
+    callee = office.phones["102"]
+    office.send(callee, callee.reply(486, "INVITE"))
+    office.turn(0.5)
+    assert lit(office) == {}
+
+
+def test_a_turn_asks_about_so_many_calls_and_looks_at_so_many_users(office):
+    """The process has its heartbeat and its commands to see to."""
+    worker, asked = office.world.worker, []
+    ways = (bool, bool, lambda key: not asked.append(key), lambda wall: alone(1, wall))
+    notifier = Notifier(worker.dialogs.subscriptions, office.notifier.calls, *ways)
+    call = DialogRecord(b"k", from_uri=b"sip:101@example.com", to_uri=b"sip:102@example.com")
+    for number in range(ASKED + 1):
+        notifier.calls.read(b"%d" % number, encode(call))
+    for number in range(AT_ONCE):
+        notifier.subscribed(b"%d@example.net" % number, 0)
+    notifier.subscribed(b"101@example.com", 1)
+    notifier.question()
+    for count, is_looked_at in ((ASKED, False), (ASKED + 1, True)):
+        notifier.tick(1, worker.wall_ms)
+        assert (len(asked), bool(notifier._lamps)) == (count, is_looked_at)
+
+
+def test_a_damaged_call_or_one_without_names_is_nobodys(office):
+    ring(office, "101", "102")
+    table, calls = office.world.dialog_table, office.notifier.calls
+    ((key, payload),) = table.scan(0, 9)[0]
+    assert table.commit(key, table.snapshot(key)[1], payload[:-9], 0, 1)
+    assert calls.of(b"101@example.com", {}) == []
+    assert b"101@example.com" in calls.read(key, payload[:-9])
+    assert not [*calls.live()]
+    assert not any(b"@" in party for party in calls.read(key, encode(DialogRecord(key))))
+
+
+def test_each_of_three_who_are_rung_has_it_at_his_lamp(tmp_path):
+    office = Office(tmp_path, "101", "102", "103", "104")
+    caller, *rung = office.phones.values()
+    for phone in rung:
+        office.subscribe("101", phone.name)
+        member = DeskPhone("group", phone.at.hostport.decode())
+        office.send(member, member.register(contact=f"<sip:{phone.name}@{phone.at.host.decode()}>"))
+    office.send(caller, caller.request("INVITE", "sip:group@example.com"))
+    for phone in rung:
+        office.send(phone, phone.reply(180, "INVITE"))
+    office.turn(1)
+    assert caller.lamps == dict.fromkeys(("102", "103", "104"), "early")
 
 
 def test_a_refresh_is_answered_by_the_whole_state(office):
@@ -420,8 +473,9 @@ def test_presence(tmp_path):
     """There, away, on the phone."""
     office = Office(tmp_path, "101", "102")
     watcher, callee = office.phones.values()
-    office.subscribe("101", "102", event="presence;id=1")
+    office.subscribe("101", "102", event="presence;id=1", to="<sip:102@example.com:5060>")
     office.turn(1)
+    assert b' entity="sip:102@example.com:5060"' in watcher.last("NOTIFY").body
     assert watcher.lamps == {"102": "open"}
     assert watcher.last("NOTIFY").named(b"Content-Type") == [b"application/pidf+xml"]
     ring(office, "101", "102")

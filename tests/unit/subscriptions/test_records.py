@@ -3,9 +3,16 @@
 from __future__ import annotations
 
 from proxy.limits.bounds import WATCHERS_TOGETHER
-from proxy.registrar.binding import Binding
+from proxy.registrar.binding import Binding, encode
 from proxy.shm.location_table import LocationTable
-from proxy.subscriptions.subscriptions import Subscriptions, event_in, keys_of, name_of, watchers_in
+from proxy.subscriptions.subscriptions import (
+    RECORD_BYTES,
+    Subscriptions,
+    event_in,
+    keys_of,
+    name_of,
+    watchers_in,
+)
 from proxy.versions.hlc import HybridClock
 from tests.unit.registrar.conftest import OvertakenTable
 
@@ -26,6 +33,19 @@ def test_watchers_with_long_addresses_take_more_records(tmp_path):
         watcher = watcher_named(b"%d" % number, b"sip:" + b"x" * 1_000)
         assert subscriptions.put(AOR, watcher, NOW * 1_000)
     assert len(subscriptions.of(AOR)) == WATCHERS_TOGETHER
+    assert max(len(table.read(key) or b"") for key in keys_of(AOR)) <= RECORD_BYTES
+
+
+def test_two_subscriptions_of_one_call_id_are_two(tmp_path):
+    subscriptions = Subscriptions(LocationTable.create(str(tmp_path / "w"), 100), HybridClock())
+    one, other = watcher_named(b"1"), watcher_named(b"1")
+    other.instance = name_of(b"1", b"another tag")
+    assert all(subscriptions.put(AOR, each, NOW * 1_000) for each in (one, other))
+    assert {each.instance for each in subscriptions.of(AOR)} == {one.instance, other.instance}
+
+
+def test_a_record_that_nobody_can_read_has_no_watchers():
+    assert watchers_in(encode([watcher_named(b"1")])[:-9]) == []
 
 
 def test_what_is_said_last_is_newest_though_our_clock_is_behind(tmp_path):

@@ -32,6 +32,7 @@ EDGE = b"<sip:edge.example.net;lr>"
         (b"[2001:db8::1]:5060", b"", b"[2001:db8::2]:5060", b"", b"", False),
         # by another proxy, which has an address and a name
         (b"", EDGE, b"", EDGE, b"203.0.113.9:5060", True),
+        (b"", b"<sip:edge.example.net>, <sip:a@192.0.2.5>", b"", EDGE, b"203.0.113.9:5060", True),
         (b"", b"<sip:203.0.113.9;lr>", b"", b"", b"203.0.113.9:5060", True),
         (b"", EDGE, b"", b"<sip:other.example.net;lr>", b"203.0.113.8:5060", False),
         (b"", b"", b"", EDGE, b"203.0.113.9:5060", False),
