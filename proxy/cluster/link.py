@@ -62,7 +62,7 @@ class Following:
         self.position = 0
         self.complete = False  # whether a resumption would leave nothing out
         self.greeting = 0  # the last question, and when it may be asked again
-        self.ask_at = 0
+        self.ask_at = 0  # 0: a new question is due
         self.compare_at = 0
         self.has_missed = False  # something, since a snapshot was asked for last
         self.quarantine = 0  # the version whose clock leads too far

@@ -3,7 +3,7 @@
 Every decoder reads the fields it knows, checks each number, and skips what follows.
 
 A node asks each peer it can reach for its changes and repeats that each 500 ms until it is
-answered.
+answered. The greeting stays the same meanwhile, so that an answer counts however long it takes.
 
 HELLO (1): `u64` greeting, a number that names this question · `u64` epoch of the peer whose
 changes we have, 0 when we lack something of it · `u64` position up to which we have them · `u64`

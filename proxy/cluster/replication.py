@@ -225,9 +225,10 @@ class Replication:
         following = link.following
         if following.state != LinkState.GREETING or now < following.ask_at:
             return
-        self._greetings += 1
+        if not following.ask_at:  # else it is the same question: its answer may be on the way
+            self._greetings += 1
+            following.greeting = self._greetings
         link.unanswered += 1
-        following.greeting = self._greetings
         following.ask_at = now + self.settings.pace.hello
         epoch = following.epoch if following.complete else 0
         tables, mark = tuple(sorted(self.settings.tables)), self.settings.mark

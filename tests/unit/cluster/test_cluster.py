@@ -344,6 +344,8 @@ def test_only_the_answer_to_the_last_greeting_counts():
     pair = Trio()
     pair.keep = lambda s, t, frame: frame.kind != FrameKind.WELCOME
     pair.run(1_500)
+    pair.boot(1)  # which is asked anew
+    pair.run(1_500)
     following = pair.clusters[2].links[1].following
     last = following.greeting
     assert last > 1

@@ -1,0 +1,54 @@
+"""Nodes whose answers take longer than a question waits until it is asked again."""
+
+from __future__ import annotations
+
+from collections import deque
+
+import pytest
+
+from proxy.cluster.settings import Pace
+from proxy.cluster.standing import COMPLETE, standing
+from tests.unit.cluster.trio import Trio
+
+STEP_MS = 50
+
+
+class Slow(Trio):
+    """Seeds between which each frame takes its time, as on a machine that is too busy."""
+
+    def __init__(self, nodes: int, way_ms: int) -> None:
+        super().__init__(nodes, pace=Pace(seed_wait=0))
+        for number in self.numbers:
+            self.boot(number, seed=True)
+        self.way_ms = way_ms
+        self.under_way: deque[tuple[int, int, int, bytes]] = deque()
+
+    def carry(self, source: int, target: int, data: bytes) -> None:
+        self.under_way.append((self.now + self.way_ms, source, target, data))
+
+    def step(self) -> None:
+        self.run(STEP_MS, STEP_MS)
+        while self.under_way and self.under_way[0][0] <= self.now:
+            super().carry(*self.under_way.popleft()[1:])
+
+    def standings(self) -> set[str]:
+        clusters = self.clusters.values()
+        return {standing(each, link, self.now) for each in clusters for link in each.links.values()}
+
+
+@pytest.mark.parametrize("way_ms", [300, 700])
+@pytest.mark.parametrize("count", [2, 4])
+@pytest.mark.parametrize("writes_ms", [0, 5_000])
+def test_nodes_meet_though_each_answer_comes_after_the_next_greeting(count, way_ms, writes_ms):
+    nodes = Slow(count, way_ms)
+    while nodes.now < writes_ms:
+        nodes.put(1 + nodes.now // STEP_MS % count, b"call%d" % nodes.now)
+        nodes.step()
+    while nodes.standings() != {COMPLETE} and nodes.now < Pace().repair:
+        nodes.step()
+    assert nodes.standings() == {COMPLETE}
+    for _ in range(2 * way_ms // STEP_MS):
+        nodes.step()
+    for number in nodes.numbers:
+        assert nodes.clusters[number].comparison.is_synced()
+        assert len(nodes.stores[number].records) == writes_ms // STEP_MS
