@@ -167,6 +167,11 @@ def has_met_all(server: Server) -> bool:
     return said == [[COMPLETE] * 3]
 
 
+def views(nodes: dict[int, Server]) -> str:
+    """What each node says of the others."""
+    return "".join(f"node {n}: {each.ctl('cluster_status')}\n" for n, each in nodes.items())
+
+
 def test_two_sites_with_a_pair_each(make_server):
     pair = Pair(make_server)
     partner = {1: 2, 2: 1, 3: 4, 4: 3}
@@ -184,7 +189,7 @@ def test_two_sites_with_a_pair_each(make_server):
     for each in nodes.values():
         wait_for(lambda each=each: " running " in each.log)
     for each in nodes.values():
-        assert wait_until(partial(has_met_all, each), REPAIRED_S, 0.1), each.log
+        assert wait_until(partial(has_met_all, each), REPAIRED_S, 0.1), views(nodes) + each.log
     with (
         Phone("caller", ("127.0.0.1", nodes[1].port)) as caller,
         Phone("natted", ("127.0.0.1", nodes[3].port)) as natted,
