@@ -12,7 +12,7 @@ from typing import Self
 
 import workers
 from loadtests.machine.processes import alive as is_alive  # noqa: F401
-from loadtests.nodes.servers import wait_for
+from loadtests.nodes.servers import PATIENT, wait_for
 from loadtests.nodes.warm_start import PATIENCE_S, START_S, WarmServer, starter  # noqa: F401
 
 HERE = Path(__file__).parent
@@ -79,7 +79,8 @@ def ask_pid(client: socket.socket, what: bytes = b"pid") -> int:
     return int(client.recv(100))
 
 
-SETTINGS = """
+# Without PATIENT a request is dropped that has waited half a second for a busy machine.
+SETTINGS = f"""
 [node]
 runtime_dir = "var"
 [listen]
@@ -93,7 +94,7 @@ grace_seconds = 5
 inbox_bytes = 262144
 [location]
 capacity = 1000
-[log]
+{PATIENT}[log]
 level = "debug"
 """
 # Where somebody is to hang, or to be deaf.

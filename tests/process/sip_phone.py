@@ -44,7 +44,11 @@ class Asker(Phone):
         return self.find(was_last, within_s) is not None or len(missing) <= self.lost()
 
     def lost(self) -> int:
-        """What was lost since it was asked last: who holds an inbox may get no processor."""
+        """What was lost since it was asked last, because a worker got no processor.
+
+        It held another's inbox then, or stood still for two seconds: no setting prevents either.
+        """
         before = self.known_lost
-        self.known_lost = self.node.ctl("get_statistics", "inbox_full")["sipherd:inbox_full"]
+        counted = self.node.ctl("get_statistics", "inbox_full", "stale_datagrams")
+        self.known_lost = counted["sipherd:inbox_full"] + counted["sipherd:stale_datagrams"]
         return self.known_lost - before

@@ -77,10 +77,26 @@ def test_what_is_asked_while_workers_change_is_answered_without_being_repeated(
                 sent = {f"g{number}-{rounds}-{each}" for each in range(50)}
                 for call_id in sent:
                     phone.question("any", call_id)
-                assert phone.are_answered(sent, PATIENCE_S)
+                assert phone.are_answered(sent, PATIENCE_S), server.ctl("get_statistics", "all")
             exchange.ring(1)
     exchange.finish()
     assert exchange.statistic("stateless_responses") == 0
+
+
+@pytest.mark.parametrize("change", [more, fewer])
+def test_what_the_old_workers_have_left_unread_is_answered_by_the_new(exchange, change):
+    """All of it: here no loss is excused, not even one that the server counts."""
+    server = exchange.server
+    for pid in server.workers():
+        os.kill(pid, signal.SIGSTOP)
+    with ExitStack() as stack:
+        phones = [stack.enter_context(Asker(server)) for _ in range(20)]  # for every socket
+        for number, phone in enumerate(phones):
+            phone.question("any", f"u{number}")
+        change(server)
+        exchange.generation(2)
+        for number, phone in enumerate(phones):
+            assert phone.final().get("call-id") == f"u{number}"
 
 
 def test_another_listener(exchange):

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from loadtests.machine.namespaces import PHONES, Network, NotPermitted, ip
+from loadtests.nodes.servers import PATIENT
 from loadtests.phones.phone import Phone, talk
 from loadtests.phones.wire import Packet
 from tests.process.process_harness import SOURCES, wait_for
@@ -56,7 +57,7 @@ def phone(network: TwoNetworks, node: int, user: str, port: int = 0) -> Phone:
 @pytest.fixture
 def network(tmp_path: Path) -> Iterator[TwoNetworks]:
     """With a server between them."""
-    (tmp_path / "s.toml").write_text(SETTINGS)
+    (tmp_path / "s.toml").write_text(SETTINGS + PATIENT)
     command = [sys.executable, "-m", "workers", "run", "-c", str(tmp_path / "s.toml")]
     try:
         with TwoNetworks() as made, (tmp_path / "log").open("wb") as log:
