@@ -11,6 +11,9 @@ from __future__ import annotations
 import os
 import random
 import select
+import socket
+import struct
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
@@ -32,6 +35,7 @@ BEAT_MS: Final = 100
 OPEN_S: Final = 3.0  # for answers, when the server stops: what rings on is carried on elsewhere
 ACK_S: Final = 1.0  # in which the ACK of a 200 that was sent comes back
 RETRY_AFTER: Final = (5, 15)  # seconds: by then another node has the address, or this one is back
+TIMESPEC: Final = struct.Struct("qq")
 AWAY: Final = frozenset({WorkerCommand.DRAIN, WorkerCommand.CLOSE})
 
 
@@ -118,6 +122,9 @@ class Lifecycle:
     def serve(self) -> None:
         """From now on the sockets are ours."""
         self.read_only(self.loop.sockets)
+        if self.child.beaten_at:  # the loop drops what has waited long for the one before
+            waited_s = max((longest_wait_s(each.fd) for each in self.loop.sockets), default=0.0)
+            self.loop.taken_at = max(self.child.beaten_at, time.monotonic() - waited_s)
         before = self.tallies.answer_for_sockets(self.places.drops(self.place))
         self.places.note_drops(self.place, before)
         self.places.reach(self.place, WorkerPhase.SERVING)
@@ -198,6 +205,16 @@ class Lifecycle:
             closing = frozenset(each.listener for each in self.loop.reading)
             return refusing(policy, closing, self.worker.counters)
         return policy
+
+
+def longest_wait_s(fd: int) -> float:
+    """For how long the first datagram has lain in a socket, which notes when each arrives."""
+    with suppress(OSError), socket.socket(fileno=os.dup(fd)) as sock:
+        room = socket.CMSG_SPACE(TIMESPEC.size)
+        for *_, stamp in sock.recvmsg(0, room, socket.MSG_PEEK | socket.MSG_DONTWAIT)[1]:
+            seconds, nanoseconds = TIMESPEC.unpack(stamp)
+            return max(time.time() - float(seconds + nanoseconds / 1e9), 0.0)
+    return 0.0
 
 
 def refusing(policy: Policy, listeners: frozenset[int] | None, counters: Counters) -> Policy:

@@ -115,7 +115,6 @@ class UdpWorker:
             child.readers,
             self.resolver,
         )
-        self.loop.taken_at = child.beaten_at
         faults = self.worker.registrar.faults
         self.tallies = Tallies(counters, self.layer, self.resolver, faults, sockets)
         self.lifecycle = Lifecycle(

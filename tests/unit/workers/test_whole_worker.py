@@ -286,13 +286,22 @@ def test_it_ends_a_call_when_it_is_told_to_look_and_knows_who_watches(office):
     assert worker.dialogs.subscriptions.table is office.child.tables.subscriptions
 
 
-def test_what_waited_for_a_worker_that_stood_still_is_not_acted_on_by_the_next(child):
-    child.beaten_at = time.monotonic() - 10
+@pytest.mark.parametrize(
+    ("silent_s", "waited_s", "dropped"), [(90, 60, 1), (90, -60, 0), (-60, 60, 0), (None, 60, 0)]
+)
+def test_what_waited_long_for_a_worker_that_stood_still_is_not_acted_on_by_the_next(
+    child, monkeypatch, silent_s, waited_s, dropped
+):
+    child.beaten_at = 0.0 if silent_s is None else time.monotonic() - silent_s
+    clock = SimpleNamespace(monotonic=time.monotonic, time=lambda: time.time() + waited_s)
+    monkeypatch.setattr("workers.udp.lifecycle.time", clock)
     with ExitStack() as open:
         office = Office(child, open)
-        office.order(WorkerCommand.SERVE)
-        assert [len(office.ask()) for _ in range(2)] == [0, 1]
-        assert office.counted(ids.STALE_DATAGRAMS) == 1
+        office.places.order(0, WorkerCommand.SERVE)
+        assert office.ask() == [], "its first turn comes before its first look at the orders"
+        office.worker.loop.take()
+        found = child.tables.location.count, office.counted(ids.STALE_DATAGRAMS)
+        assert found == (1 - dropped, dropped)
 
 
 def test_each_thing_that_a_request_does_is_counted_once(office):
