@@ -116,6 +116,15 @@ def test_a_limit_that_refuses_the_first_leaves_no_group():
     assert table.size(KEY, NOW + 10) == 1, "what a peer said has run out"
 
 
+@pytest.mark.parametrize("silent", [2, 3])
+def test_a_node_counts_once_when_the_count_of_another_has_run_out(silent):
+    table = ProfileTable.create(None, 10, 10)
+    for node in (2, 3):
+        assert table.accept(KEY, node, 1, 4, NOW + (10 if node == silent else 30), NOW)
+    assert table.accept(KEY, 5 - silent, 1, 6, NOW + 40, NOW + 20)
+    assert table.size(KEY, NOW + 20) == 6
+
+
 def test_counts_of_other_nodes():
     table = ProfileTable.create(None, 10, 10)
     assert table.join(KEY, did(1), 0, 0, NOW)

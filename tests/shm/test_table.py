@@ -558,6 +558,13 @@ def test_a_hundred_thousand_phones_cost_at_most_600_bytes_each(tmp_path):
 # -- page ------------------------------------------------------------
 
 
+def test_a_page_is_read_after_each_of_many_writes():
+    page = Page.create()
+    for number in range(1, 600):
+        page.write(b"%d" % number)
+        assert (page.serial, page.read()) == (number, b"%d" % number)
+
+
 def test_the_last_text_is_read():
     page = Page.create()
     assert page.read() == b""

@@ -401,6 +401,15 @@ def test_a_route_of_the_caller_leads_no_login_astray(kit: PolicyKit) -> None:
     assert over.message.status == 407
 
 
+def test_a_refused_login_that_is_not_logged_is_nothing_for_the_phone_either(kit: PolicyKit) -> None:
+    for _ in range(2):
+        (bye,) = kit.follow_up(answered(kit), "BYE")
+        (again,) = kit.answer(bye, 407, headers=challenge())
+        (over,) = kit.answer(again, 407, headers=challenge("n2"))
+        assert (over.message.status, over.header("Proxy-Authenticate")) == (500, None)
+    assert sum(line.startswith("gateway refuses our login") for line in kit.log) == 1
+
+
 def test_a_bye_of_our_own_is_sent_again_with_the_login(kit: PolicyKit) -> None:
     answered(kit)
     worker = kit.world.worker

@@ -54,6 +54,20 @@ def test_a_request_and_its_answer() -> None:
         assert (phone.recv(4096), server.workers.unsent) == (REQUEST % (3, 3), [REQUEST % (4, 4)])
 
 
+def test_an_unanswered_request_of_ours_is_not_taken_for_one_of_the_phone() -> None:
+    with harness() as server, server.call() as phone:
+        phone.sendall(BRANCHLESS)  # which is not repeated
+        server.turns()
+        ((source, _),) = server.workers.messages
+        server.send(again(source), REQUEST % (1, 1))
+        server.turns()
+        assert phone.recv(4096) == REQUEST % (1, 1)
+        for seconds in range(1, 40):
+            server.loop.timers.fire_due(server.loop.now + seconds)
+        server.turns()
+        assert [data for _, data in server.workers.messages] == [BRANCHLESS]
+
+
 def test_all_who_speak_at_once_are_heard_and_answered_in_one_turn() -> None:
     """Also behind an operator's order, and in the place of one that has left."""
     with harness() as server, ExitStack() as stack:

@@ -112,6 +112,15 @@ def test_who_is_refused(settings: dict[str, str], status: int) -> None:
         browser.socket.close()
 
 
+def test_each_of_the_allowed_origins_is_let_in() -> None:
+    origins = ("https://phone.test", "https://desk.test")
+    with harness(transport=WS, origins=origins) as server:
+        for origin in origins:
+            browser = Browser(server, origin)
+            assert isinstance(browser.first, AcceptConnection)
+            browser.socket.close()
+
+
 HANDSHAKE = (
     b"GET / HTTP/1.1\r\nHost: a\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
     b"Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\nSec-WebSocket-Version: 13\r\n"

@@ -229,7 +229,9 @@ def test_a_node_that_comes_back_is_heard(nodes: Nodes, is_missed: bool) -> None:
         nodes.urls[1] = Endpoint("127.0.0.1", free_port())
     again = nodes.open(1)
     nodes.meet(again, 2)
-    assert deliver(again, nodes.opened[-2], 2, frame(1, b"anew")) == frame(1, b"anew")
+    two, anew = nodes.opened[-2], frame(1, b"anew")
+    wait_for(lambda: again.send(2, DATA, anew), again, two)
+    assert wait_for(lambda: take(two), again, two, timeout_s=10) == [anew]
 
 
 def test_nothing_goes_to_a_node_without_a_key(secured: Nodes) -> None:

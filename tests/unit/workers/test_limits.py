@@ -83,6 +83,11 @@ def test_a_source_is_an_address_or_a_network(gate, host, mate, stranger):
     assert gate.counters.get(ids.FLOOD_BANS) == 1
 
 
+def test_a_new_source_is_heard_though_it_displaces_another(gate):
+    assert all(gate.passed(f"192.0.2.{number}", 1) for number in range(1, 255))
+    assert gate.counters.get(ids.FLOOD_DISPLACED) > 0
+
+
 def test_the_ban_ends(gate):
     gate.passed("192.0.2.1", 10)
     gate.guard.now_ms += 44_999

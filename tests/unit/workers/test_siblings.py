@@ -23,12 +23,12 @@ from workers.udp.siblings import TRACKED, Siblings, siblings_of
 PHONE = bytes(16)
 
 
-def siblings_at(world: World, mailbox: Mailbox) -> Siblings:
-    """What the worker of node 2 knows of the others."""
+def siblings_at(world: World, mailbox: Mailbox, number: int = 2) -> Siblings:
+    """What the worker of a node knows of the others."""
     cluster = SimpleNamespace(anycast=True)
-    config = SimpleNamespace(node=SimpleNamespace(id=2), cluster=cluster)
+    config = SimpleNamespace(node=SimpleNamespace(id=number), cluster=cluster)
     child: Any = SimpleNamespace(config=config, clusterer=mailbox)
-    world.worker.identity = Identity(world.listeners, (b"example.com",), node=2)
+    world.worker.identity = Identity(world.listeners, (b"example.com",), node=number)
     siblings = siblings_of(child, world.worker)
     assert world.worker.internal_messages[COPY] == siblings.hear
     return siblings
@@ -105,11 +105,11 @@ def test_a_response_is_known_by_the_via_of_its_listener_and_passed_on_with_that(
     assert node.gets(b"SIP/2.0 200 " + b"1;" * 40) == node.gets(b"SIP/2.0 200 1" + b"1;" * 40) == 0
 
 
-def test_a_node_of_two_digits_knows_the_vias_of_others(node):
-    node.world.worker.identity = Identity(node.world.listeners, (), node=12)
-    node.siblings.own = 12
-    node.siblings.learn_vias()
-    assert node.gets(b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 192.0.2.100:5060;node=3;branch=z9") == 3
+@pytest.mark.parametrize("own", [12, 259, 65_535])
+def test_a_node_of_several_digits_tells_its_own_vias_from_those_of_others(node, own):
+    node.siblings = siblings_at(node.world, node.mailbox, own)
+    response = b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 192.0.2.100:5060;node=%d;branch=z9"
+    assert (node.gets(response % 3), node.gets(response % own)) == (3, 0)
 
 
 def test_the_via_says_who_has_sent_a_request(node):

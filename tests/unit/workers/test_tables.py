@@ -444,6 +444,9 @@ def test_the_secret(config, tmp_path):
     assert len(made) == 32
     assert node_secret(config) == made
     assert (tmp_path / "secret").stat().st_mode & 0o777 == 0o600
+    for kept in (b" " + bytes(31), bytes(31) + b"\n"):  # any bytes, and no text
+        (tmp_path / "secret").write_bytes(kept)
+        assert node_secret(config) == kept
     for damaged in (b"cut", bytes(33)):
         (tmp_path / "secret").write_bytes(damaged)
         anew = node_secret(config)

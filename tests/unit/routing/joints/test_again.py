@@ -8,6 +8,7 @@ from proxy.dialog.call_detail import call_detail
 from proxy.dialog.decoded import decode
 from proxy.dialog.joint import AGREEING, CALLING, FAILED, JOINED, JOINING, MOVING, plan_in
 from proxy.dialog.states import DialogEvent, EndReason
+from proxy.limits.counters import TRANSFERS
 from tests.scenarios.policies import dismisses, tells_the_result, transfers, watched, with_registrar
 from tests.unit.routing.joints.test_crossing import Consulted
 from tests.unit.routing.joints.test_deaths import carried
@@ -195,6 +196,15 @@ def test_a_refer_that_is_repeated_after_a_death_revives_no_subscription(tmp_path
     office.world.start_worker()
     answer, *told = office.send(second, refer)
     assert (answer.status, [each.data for each in told]) == (202, [last])
+
+
+def test_a_refer_that_is_repeated_after_a_death_is_no_second_transfer(tmp_path):
+    office = Moving(tmp_path)
+    assert office.world.worker.counters.get(TRANSFERS) == 1
+    office.world.start_worker()
+    counted = office.world.worker.counters.get(TRANSFERS)
+    answer, *_ = office.send(office.second, office.second.sent_before("REFER"))
+    assert (answer.status, office.world.worker.counters.get(TRANSFERS)) == (202, counted)
 
 
 def test_the_next_worker_repeats_the_bye_to_who_has_transferred(tmp_path):
