@@ -4,8 +4,8 @@
 
 Phones log in with a password and call: two phones of one user ring, a caller gives up, PRACK, the
 session changes, an app is woken, a policy takes its time. An rtpengine carries their media, if it
-is installed. No phone repeats anything but a MESSAGE and a CANCEL, so what a node drops or answers
-twice is noticed. Each round begins at another node; with a seed, the nodes are drawn instead.
+is installed. No phone repeats anything but a MESSAGE, an early CANCEL and its ACK, so what a node
+drops or answers twice is noticed. Each round begins at another node; with a seed, they are drawn.
 Exit status 1: something does not add up; 77: this process may not make namespaces.
 """
 
@@ -104,6 +104,7 @@ class Scattered(Phone):
         self.login = Credentials(user, PASSWORD)
         self.calling = Credentials(user, PASSWORD)
         self.given_up = ""  # the Call-ID of an INVITE that must never come
+        self.taken_back = ""  # an INVITE of its own whose 487 it has acknowledged
 
     def send(self, data: str | bytes, to: tuple[str, int] | None = None) -> None:
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self.router.next())
@@ -118,6 +119,16 @@ class Scattered(Phone):
             if Packet(data).get("call-id") != self.given_up:
                 break
         return data
+
+    def forget_the_rest(self) -> None:
+        """As any phone; but it acknowledges the 487 of what was `taken_back` each time it comes.
+
+        That call was so short that the ACK may have landed at a node that had no news of it.
+        """
+        while (data := self.receive_raw(0.0)) is not None:
+            got, asked = Packet(data), self.taken_back
+            if got.status == 487 and f"Call-ID: {got.get('call-id')}\r\n" in asked:
+                self.ack_failure(asked, got)
 
     def registration(self, login: str) -> str:
         """A REGISTER with these credentials."""
@@ -306,6 +317,7 @@ class Round:
         alice.seen.add(end.data)
         alice.router.avoided = 0
         alice.ack_failure(text, alice.expect(487, "INVITE"))
+        alice.taken_back = text
 
     def stutter(self) -> None:
         """Alice says something twice, to two nodes, before either has answered."""
