@@ -39,6 +39,7 @@ def call_detail(record: DialogRecord, variables: Iterable[bytes] = ()) -> Detail
         "account": shown(account_of(record)),
         "forwarded_by": shown(record.forwarded_by),
         "transferred_by": shown(record.transferred_by),
+        "billed_to": shown(billed_to(record)),
         "joined": shown(Joint.decode(record.joined).call),
         "source": shown(record.source),
         "destination": shown(leg.destination),
@@ -68,6 +69,12 @@ def call_detail(record: DialogRecord, variables: Iterable[bytes] = ()) -> Detail
     if others:
         detail["forks"] = [_fork(other) for other in others]
     return detail
+
+
+def billed_to(record: DialogRecord) -> bytes:
+    """Return who pays for a call: a user as user@domain, or else the IP address it came from."""
+    host = record.source.partition(b";")[0].rpartition(b":")[0].strip(b"[]")
+    return record.forwarded_by or account_of(record) or host
 
 
 def hung_up(record: DialogRecord) -> str:

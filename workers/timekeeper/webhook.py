@@ -63,7 +63,7 @@ FORMS: Final[dict[int, tuple[str, dict[str, str]]]] = {
 CALLS: Final = {"call_started", "call_ended", "call_failed"}
 STARTED: Final = (
     *("did", "call_id", "caller", "callee", "source", "destination", "start", "answer"),
-    *("setup_time", "gateways", "number", "profiles", "variables"),
+    *("setup_time", "gateways", "number", "profiles", "variables", "billed_to"),
 )
 
 

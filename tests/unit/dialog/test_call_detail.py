@@ -37,6 +37,7 @@ ALWAYS = {
     "callee": "sip:b@x",
     "account": "c@x",
     "forwarded_by": "f@x",
+    "billed_to": "f@x",
     "transferred_by": "t@x",
     "joined": "",
     "source": "192.0.2.1:5060",
