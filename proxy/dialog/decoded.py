@@ -118,6 +118,7 @@ class DialogRecord:
     joined: bytes = later(b"joined")  # which of its ends is open (joint.py), and in whose place
     plan: bytes = later(b"plan")  # a transfer that is under way, and how far
     parked: bytes = later(b"parked")  # the caller waits, and nobody but we is the callee
+    answered_by: bytes = later(b"answered_by")  # AoR of the binding that answered, if not To's
     caller: Leg = field(default_factory=Leg)
     callees: list[Leg] = field(default_factory=list)
     unknown: Pairs = field(default_factory=list)  # what only later versions understand

@@ -142,6 +142,7 @@ WITHHELD_FROM: Final = 1 << 18  # From names nobody
 JOINT: Final = 1 << 19  # one of its ends is moved to another call, or has been (joint.py)
 TIMED: Final = 1 << 20  # a side has a session timer with us (session_timers.py)
 CALLER_DESCRIBED: Final = 1 << 21  # the caller's description is kept from the INVITE on
+CALLER_CERTIFIED: Final = 1 << 22  # the caller is a gateway, known by its TLS certificate
 UNFINISHED: Final = BYES_OPEN | MEDIA  # what an ended call waits for
 
 # Flags of a leg.

@@ -18,9 +18,11 @@ MEDIA: Final = b"media"
 REQUEST: Final = b"request"
 FAULT: Final = b"fault"
 POLICY: Final = b"policy"
+FORBIDDEN_TARGET: Final = b"forbidden target"
+FORBIDDEN_REFER: Final = b"forbidden REFER"  # only in the history: it ends no call
 
 KINDS: Final = (
     *(PHONE, GATEWAY, SERVER, NO_ANSWER, NO_PHONE, NO_GATEWAY, LIMIT, PIPE, PASSWORD, OTHER_USER),
-    *(DATABASE, OVERLOAD, MEDIA, REQUEST, FAULT, POLICY),
+    *(DATABASE, OVERLOAD, MEDIA, REQUEST, FAULT, POLICY, FORBIDDEN_TARGET),
 )
 CALLEES: Final = (PHONE, GATEWAY, SERVER)  # the others are this server's own

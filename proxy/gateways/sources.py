@@ -19,6 +19,7 @@ class GatewaySources:
         # by host, then by our listener and their port: who is there, in the order of the sets
         self._places: dict[bytes, dict[Place, dict[Gateway, None]]] = {}
         self._known: dict[Gateway, tuple[Address, ...]] = {}
+        self.hosts = self._places.keys()  # a live view: the IP addresses of all gateways
 
     def add(self, gateway: Gateway, addresses: Iterable[Address]) -> None:
         """A gateway is at these addresses, and at no others any more."""
@@ -41,6 +42,10 @@ class GatewaySources:
     def by_name(self) -> dict[str, tuple[Address, ...]]:
         """Where each gateway is."""
         return {gateway.name: addresses for gateway, addresses in self._known.items()}
+
+    def at(self, host: bytes) -> set[Gateway]:
+        """Return the gateways at an IP address."""
+        return set(self._places.get(host, {}).get((ANY, ANY), ()))
 
     def find(self, source: Address, socket: bytes) -> Gateway | None:
         """The gateway at an address, for a request that came to our listener `socket`.

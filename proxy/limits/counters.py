@@ -532,6 +532,13 @@ TRANSFERS_FAILED: Final = counter("sipherd:transfers_failed")
 REFUSALS_MEDIA: Final = counter("sipherd:refusals_media")
 """Requests outside a call that were refused by us, for no media engine took the call."""
 
+REFUSALS_FORBIDDEN_TARGET: Final = counter("sipherd:refusals_forbidden_target")
+"""Initial requests that failed because their target led to a protected address."""
+FORBIDDEN_TARGETS: Final = counter("sipherd:forbidden_targets")
+"""Requests not sent because a Contact, Path, Route or Refer-To led to a protected address."""
+FORBIDDEN_REFERS: Final = counter("sipherd:forbidden_refers")
+"""REFER requests rejected because the sender may not transfer the recipient."""
+
 NAMES: Final = tuple(_names)
 COUNT: Final = len(NAMES)
 BY_NAME: Final = {name: column_of(place) for place, name in enumerate(NAMES)}

@@ -58,3 +58,12 @@ REMOVED_S: Final = 600  # a tombstone is kept at least this long, then asked abo
 # Later fields. Each needs a name here, and whoever sets it: all else follows.
 SINCE: Final = b"since"  # the second from which on it has been registered without a gap
 PUSH: Final = b"push"  # what wakes it: provider, param and prid (push.py)
+REGISTERED_FROM: Final = b"registered_from"  # hosts that the REGISTER passed (provenance.py)
+
+# Values of `Target.provenance`: who supplied a target's URI. 0: the policy or the operator, or it
+# leads to where the user agent was seen. All others are checked by proxy/routing/toll_fraud.
+BINDING_URI: Final = 1  # the Contact or Path of a REGISTER
+REFERRED: Final = 2  # a 3xx Contact, a Refer-To, or the Contact of a call pickup
+IN_DIALOG: Final = 4  # Request-URI and Route of an in-dialog request with our signed Route
+UNROUTED: Final = 8  # those of a request that has a To tag but not our signed Route
+DENIED: Final = 16  # added when the check has failed

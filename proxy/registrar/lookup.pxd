@@ -2,11 +2,13 @@ cimport cython
 
 from proxy.shm.table cimport Table
 from proxy.registrar.binding cimport Faults
+from proxy.shm.named_values cimport pairs_in
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
-from proxy.registrar.record cimport binding_count, is_live, string
+from proxy.registrar.record cimport binding_count, end_of_strings, is_live, string, string_at
 
 cdef int AT_FLAGS, AT_METHODS, AT_ORIGIN, AT_Q, AT_REG_ID, AT_SILENT, AT_VERSION
-cdef int BINDING, CONTACT, HEAD, INSTANCE, PATH, RECEIVED, SOCKET
+cdef int BINDING, CONTACT, HEAD, INSTANCE, PATH, RECEIVED, SOCKET, STRINGS
+cdef int BINDING_URI, SHORTEST_REGISTERED_FROM
 cdef unsigned int NO_Q
 
 cdef bytes MARK
@@ -28,6 +30,8 @@ cdef class Target:
     cdef readonly double silence
     cdef readonly Target other_flow
     cdef public object sleeper
+    cdef readonly bytes aor, registered_from
+    cdef public int provenance
 
 
 @cython.locals(payload=bytes, targets=list, count=Py_ssize_t, _=Py_ssize_t, at=Py_ssize_t,
@@ -38,6 +42,8 @@ cpdef list lookup(Table table, bytes aor_key, str method, unsigned int now, Faul
 cdef list _one_for_each_phone(list targets)
 @cython.locals(target=Target, q="unsigned int")
 cdef Target target_at(bytes payload, Py_ssize_t at, unsigned int methods)
+@cython.locals(start=Py_ssize_t, end=Py_ssize_t)
+cpdef bytes registered_from(bytes payload, Py_ssize_t at)
 @cython.locals(p="const unsigned char *")
 cpdef bint is_sips(bytes uri) except -1
 cpdef bint is_tls(bytes reach) except -1

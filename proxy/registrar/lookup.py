@@ -14,27 +14,35 @@ from proxy.registrar.layout import (
     AT_SILENT,
     AT_VERSION,
     BINDING,
+    BINDING_URI,
     CONTACT,
     HEAD,
     INSTANCE,
     NO_Q,
     PATH,
     RECEIVED,
+    REGISTERED_FROM,
     SOCKET,
+    STRINGS,
 )
 from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD
 from proxy.registrar.push import MARK, Sleeper, sleeper_at
 from proxy.registrar.record import (
     binding_count,
+    end_of_strings,
     is_live,
     string,
+    string_at,
 )
+from proxy.shm.named_values import pairs
 from proxy.shm.table import Table
 
 if not cython.compiled:
+    from proxy.shm.named_values import pairs_in
     from proxy.shm.words import get_u16, get_u32, get_u64
 
 DEFAULT_Q = 1000  # RFC 3261 §20.10 leaves it open; §16.6 wants a place in the order
+SHORTEST_REGISTERED_FROM = len(REGISTERED_FROM) + 4  # as a later field, with its lengths
 SILENT_Q = -1  # behind a NAT, and gone as it seems: when nobody else has answered
 
 
@@ -66,6 +74,9 @@ class Target:
     other_flow: Target | None
     headers: bytes
     sleeper: Sleeper | None
+    aor: bytes  # of the binding; empty for any other target
+    registered_from: bytes  # the hosts that its REGISTER passed, unless it leads back to its source
+    provenance: int  # who supplied the URI (layout.py)
 
     def __repr__(self) -> str:
         return f"<Target {self.uri!r} q={self.q} received={self.received!r}>"
@@ -93,6 +104,7 @@ def lookup(
             methods = get_u32(payload, at + AT_METHODS)
             if wanted == 0 or methods & wanted:
                 target = target_at(payload, at, methods)
+                target.aor = aor_key
                 if get_u32(payload, at + AT_REG_ID):
                     target.phone = string(payload, at, INSTANCE).lower()
                     target.version = get_u64(payload, at + AT_VERSION)
@@ -146,8 +158,18 @@ def target_at(payload: bytes, at: int, methods: int) -> Target:
     target.version = 0
     target.other_flow = None
     target.sleeper = None
-    target.headers = target.next_hop = target.our_name = b""
+    target.headers = target.next_hop = target.our_name = target.aor = b""
+    target.registered_from = registered_from(payload, at)
+    target.provenance = BINDING_URI if target.registered_from else 0
     return target
+
+
+def registered_from(payload: bytes, at: int) -> bytes:
+    """Return the later field REGISTERED_FROM of the binding at `at`; empty if it has none."""
+    start, end = string_at(payload, at, STRINGS), end_of_strings(payload, at)
+    if end - start < SHORTEST_REGISTERED_FROM or pairs_in(payload, start, end, 0xFF, 0xFFFF) < 0:
+        return b""
+    return dict(pairs(payload[start:end])).get(REGISTERED_FROM, b"")
 
 
 def is_sips(uri: bytes) -> bool:
@@ -185,6 +207,8 @@ def target_for(uri: bytes, next_hop: bytes = b"", socket: bytes = b"") -> Target
     target = Target.__new__(Target)
     target.uri = uri
     target.received = target.path = target.headers = target.our_name = b""
+    target.aor = target.registered_from = b""
+    target.provenance = 0
     target.next_hop = next_hop
     target.socket = socket
     target.q = DEFAULT_Q

@@ -5,7 +5,7 @@ from __future__ import annotations
 from proxy.constants import SIP_PORT
 from proxy.errors import BadMessage, Refused
 from proxy.registrar.binding import Binding
-from proxy.registrar.layout import BEHIND_NAT, PUSH, SINCE
+from proxy.registrar.layout import BEHIND_NAT, PUSH, REGISTERED_FROM, SINCE
 from proxy.registrar.push import find_phone, keep_token
 from proxy.registrar.registration import Registration, check_contact, reg_id_of
 from proxy.registrar.tombstones import all_of_them
@@ -233,6 +233,10 @@ def _fill(binding: Binding, contact: ContactValue, wanted: Registration) -> None
     binding.origin = rules.node
     binding.silent = False
     binding.tag = rules.tag
+    if hosts := wanted.registered_from(contact):
+        binding.later[REGISTERED_FROM] = hosts
+    else:
+        binding.later.pop(REGISTERED_FROM, None)
     if wanted.pushes or PUSH in binding.later:
         keep_token(binding, wanted.pushes.get(contact.uri, b""))
     if wanted.received:

@@ -1,6 +1,7 @@
 cimport cython
 
 from proxy.registrar.domains cimport Domains, is_address
+from proxy.registrar.provenance cimport hosts_passed, leads_to_source
 from proxy.registrar.rules cimport RegistrarRules
 from proxy.sip.address cimport Address
 from proxy.sip.grammar cimport cut, holds
@@ -31,7 +32,9 @@ cdef class Registration:
     cdef readonly bint star, supports_path
     cdef readonly dict pushes
     cdef readonly bytes features
+    cdef readonly Message request
 
+    cpdef bytes registered_from(self, ContactValue contact)
     cpdef long long wish(self, ContactValue contact)
     @cython.locals(expires="long long", seconds="long long")
     cpdef long long until(self, ContactValue contact) except? 0

@@ -15,6 +15,7 @@ from proxy.limits.bounds import (
 )
 from proxy.registrar.domains import is_address
 from proxy.registrar.methods import ALL_METHODS
+from proxy.registrar.provenance import hosts_passed, leads_to_source
 from proxy.registrar.push import read_push
 from proxy.registrar.rules import RegistrarRules
 from proxy.sip.address import Address
@@ -57,6 +58,13 @@ class Registration:
     user_agent: bytes
     pushes: dict[bytes, bytes]  # by the contacts that speak of it: what wakes the phone, or b""
     features: bytes  # header lines about that
+    request: Message
+
+    def registered_from(self, contact: ContactValue) -> bytes:
+        """Return the REGISTERED_FROM field for the binding of `contact`; empty if it needs none."""
+        if leads_to_source(contact.uri, self.received, self.path, self.source):
+            return b""
+        return hosts_passed(self.request, self.source)
 
     def wish(self, contact: ContactValue) -> int:
         """How many seconds are asked for `contact` (§10.2.1.1)."""
@@ -89,6 +97,7 @@ def read_registration(
     wanted.now_ms = now_ms
     wanted.rules = rules
     wanted.source = source
+    wanted.request = request
     wanted.received = b""
     wanted.socket = listener
     wanted.call_id = request.call_id

@@ -5,7 +5,7 @@ from proxy.versions.hlc cimport HybridClock
 from proxy.registrar.binding cimport Binding, Faults, decode, encode
 from proxy.registrar.commit cimport commit_record
 from proxy.registrar.domains cimport Domains
-from proxy.registrar.lookup cimport lookup
+from proxy.registrar.lookup cimport lookup, registered_from
 from proxy.registrar.plan cimport Plan, make_plan
 from proxy.shm.packed cimport get_u32
 from proxy.registrar.record cimport (

@@ -21,7 +21,7 @@ from proxy.registrar.layout import (
     TAG,
     USER_AGENT,
 )
-from proxy.registrar.lookup import Target, lookup
+from proxy.registrar.lookup import Target, lookup, registered_from
 from proxy.registrar.plan import make_plan
 from proxy.registrar.record import (
     binding_count,
@@ -249,6 +249,7 @@ def _plain_refresh(payload: bytes, count: int, wanted: Registration) -> int:
         and get_u32(payload, at + AT_REG_ID) == reg_id_of(contact)
         and same_string(payload, at, USER_AGENT, wanted.user_agent)
         and same_string(payload, at, TAG, wanted.rules.tag)
+        and registered_from(payload, at) == wanted.registered_from(contact)
     ):
         return at
     return 0

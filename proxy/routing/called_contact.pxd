@@ -11,6 +11,7 @@ from proxy.routing.worker_context cimport WorkerContext
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, aor_key, parse_uri, uri_with
 
+cdef int IN_DIALOG
 cdef int CONTACT, FROM_URI, LEG_CONTACT, LEG_REACHED, REACHED, REPLACES, SIP_PORT, TO_URI
 
 @cython.locals(target=Target, dialog=Dialog)

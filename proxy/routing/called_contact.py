@@ -14,6 +14,7 @@ from proxy.dialog.nat import is_inside
 from proxy.dialog.record import find_leg, key_of, leg_string, string
 from proxy.dialog.validation import remote_target, same_place
 from proxy.errors import Refused
+from proxy.registrar.layout import IN_DIALOG
 from proxy.registrar.lookup import Target, lookup, target_for
 from proxy.registrar.methods import ALL_METHODS
 from proxy.routing.hiding.between import call_replaced
@@ -44,6 +45,8 @@ def target_within(relay: Relay) -> Target:
                 return phone_behind(relay, target)
         return target_called(relay.worker, relay.message, relay.request_uri)
     target = target_for(relay.request_uri)
+    if relay.message.to_tag:
+        target.provenance = IN_DIALOG
     if relay.worker.identity.names and relay.message.to_tag:
         target.our_name = name_there(relay)
     if relay.routes():

@@ -8,6 +8,7 @@ from proxy.routing.signing.flow_token cimport contact_at, tell_caller
 from proxy.routing.next_hop.flows cimport address_now
 from proxy.routing.privacy cimport may_withhold
 from proxy.routing.relay cimport Relay
+from proxy.routing.toll_fraud.guard cimport may_forward
 from proxy.routing.visits cimport visits
 from proxy.routing.worker_context cimport WorkerContext
 from proxy.sip.address cimport Address

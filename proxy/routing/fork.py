@@ -50,6 +50,8 @@ from proxy.routing.privacy import may_withhold, withheld_lines
 from proxy.routing.questions.pending import rounded
 from proxy.routing.relay import Relay
 from proxy.routing.signing.flow_token import contact_at, tell_caller
+from proxy.routing.toll_fraud.destinations import denial_status
+from proxy.routing.toll_fraud.guard import may_forward
 from proxy.routing.visits import visits
 from proxy.routing.worker_context import WorkerContext
 from proxy.sip.address import Address
@@ -234,6 +236,9 @@ class Fork(BranchUser):
         address = branch.address
         if address is None:
             address = branch.addresses[branch.attempt]
+        if not may_forward(relay, branch.target, address, branch.address is None):
+            self.close(branch, denial_status(branch.target), None, now)
+            return
         listener = relay.way_out(branch.target, address)
         if listener < 0:
             self.fail(branch, 503, now)

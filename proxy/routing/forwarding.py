@@ -9,14 +9,14 @@ from proxy.dialog.decoded import DialogRecord
 from proxy.errors import BadMessage
 from proxy.registrar.domains import Domains
 from proxy.registrar.lookup import Target
-from proxy.routing.auth.authentication import User
 from proxy.routing.fork import Fork
 from proxy.routing.media.anchored_fork import AnchoredFork
 from proxy.routing.server_request import Outcome
+from proxy.routing.toll_fraud.payers import user_with
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.headers import parse_contacts
 from proxy.sip.message import Message
-from proxy.sip.uri import Uri, parse_uri, unescape_user, uri_with
+from proxy.sip.uri import Uri, parse_uri, uri_with
 
 if TYPE_CHECKING:
     from proxy.routing.gateways import Tried
@@ -39,32 +39,32 @@ async def follow(request: Request, outcome: Outcome | Tried, at_most: int) -> Ou
     place = b""
     if phone is not None and len(been) <= at_most:
         place = next_place(response, phone, called, domains, been)
-    if not place:
+    if phone is None or not place:
         return ended(480)
-    return await go_to(request, place, called, diversion(called, response), at_most)
+    return await go_to(request, place, phone.aor, diversion(called, response), at_most)
 
 
 async def go_to(
-    request: Request, place: bytes, called: Uri, why: bytes, at_most: int
+    request: Request, place: bytes, owner: bytes, why: bytes, at_most: int
 ) -> Outcome | Tried:
-    """Let the policy decide about another address, as if who was called did call it.
+    """Let the policy decide about another address, as a call by `owner`, whose binding redirected.
 
     Where that comes to nothing, the request is again what it was.
     """
     relay, before, forwarder = request.relaying, request.outcome, request.forwarder
     uri, changes, message = relay.request_uri, relay.changes, before_engines(request)
     changes = None if changes is None else changes.without(())  # as they are now
-    home = request.worker.registrar.rules.domains.home_of(called.host) or called.host
-    auth = request.worker.authentication
-    realm = home if auth is None else auth.realm_of(request, called)
-    request.forwarder = User(unescape_user(called.user), realm, home)
-    name_forwarder(request, request.forwarder.aor)
+    referred_uri, relay.referred_uri = relay.referred_uri, place
+    request.forwarder = user_with(request.worker, owner)
+    name_forwarder(request, owner)
     relay.amended().add(b"Diversion", why)
     request.redirect(place)
-    request.unplaced = 0
+    request.unplaced, was_tracked = 0, request.dialog is not None
     try:
         assert request.policy is not None
         await request.policy(request)
+        if not was_tracked:  # the policy may have begun to track the call only now
+            name_forwarder(request, owner)
         outcome = request.outcome
         if outcome is None or outcome is before:
             outcome = ended(request.unplaced or 480)
@@ -72,7 +72,7 @@ async def go_to(
             await outcome
         last = await follow(request, outcome, at_most)  # at the expense of who is called by now
     finally:
-        request.forwarder = forwarder
+        request.forwarder, relay.referred_uri = forwarder, referred_uri
     if last.status >= 300:
         name_forwarder(request, b"" if forwarder is None else forwarder.aor)
         request.redirect(uri)
@@ -145,7 +145,7 @@ def give_up_redirections(context: Fork | None, first: int) -> Target | None:
     for branch in context.branches:
         if 300 <= branch.status < 400:
             branch.status, branch.response = 480, None
-    return chosen.target if is_new and chosen.target.methods else None
+    return chosen.target if is_new and chosen.target.aor else None
 
 
 def ended(status: int) -> Outcome:

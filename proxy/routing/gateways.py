@@ -23,6 +23,7 @@ from proxy.routing.fork import Fork
 from proxy.routing.fork_branch import Branch
 from proxy.routing.logins import GatewayLogin, refuse
 from proxy.routing.questions.pending import rounded
+from proxy.routing.toll_fraud.protected import host_in
 from proxy.routing.worker_context import WorkerContext
 from proxy.shm.gateway_table import (
     ANSWERED,
@@ -124,6 +125,8 @@ class Gateways:
         self.patience: dict[str, Patience] = {}  # by set of the configuration, and under ROUTED
         self._by_name = {each.name: each for group in sets.values() for each in group.members}
         self.sources = GatewaySources()
+        uris = {each.uri for group in sets.values() for each in group.members}
+        self.host_names = frozenset(map(host_in, uris))  # as configured, before any DNS lookup
         self.loads: dict[tuple[int, str], Load] = {}
         self._able: dict[tuple[int, str], GatewaySet] = {}
 

@@ -7,6 +7,7 @@ and so on) leaves its name in `request.refuser`, and the answer takes that along
 from __future__ import annotations
 
 from proxy.dialog.refusers import (
+    FORBIDDEN_TARGET,
     GATEWAY,
     KINDS,
     MEDIA,
@@ -18,6 +19,7 @@ from proxy.dialog.refusers import (
 )
 from proxy.errors import BadMessage
 from proxy.limits.counters import BY_NAME
+from proxy.registrar.layout import DENIED
 from proxy.registrar.lookup import Target
 from proxy.routing.fork_branch import Branch
 from proxy.routing.relay import Relay
@@ -56,6 +58,8 @@ def failure(relay: Relay, branch: Branch) -> Told:
 def decider(relay: Relay, branch: Branch) -> bytes:
     """Who has said no on a branch."""
     target, client = branch.target, branch.client
+    if target.provenance & DENIED:
+        return FORBIDDEN_TARGET
     if branch.response is None or client is None:
         return NO_ANSWER if relay.has_media or branch.status != 503 else MEDIA
     for other, name in relay.brought or ():

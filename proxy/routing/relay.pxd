@@ -59,6 +59,7 @@ cdef class Relay:
     cdef public list brought
     cdef public bint has_media
     cdef public bytes account
+    cdef public bytes party_tokens, referred_uri
     cdef public bytes path
     cdef public bint hides_path
     cdef public object hiding

@@ -84,6 +84,8 @@ class Relay:
         self.brought: list[tuple[Target, bytes]] | None = None  # to gateways, with their names
         self.has_media = True  # unless no engine has taken the call
         self.account = b""  # user@domain of who calls, once a password has shown it
+        self.party_tokens = b""  # for the Record-Route of the next branch (toll_fraud/guard.py)
+        self.referred_uri = b""  # the 3xx Contact or Refer-To that the policy is routing
         self.path = b""  # for another registrar: where this phone is reached (path.py)
         self.hides_path = False  # in the answer
         self.hiding: Hidden | None = None  # what neither side is to see of the other
@@ -398,6 +400,8 @@ class Relay:
                 contact = contact_uri(self.message.header(CONTACT) or b"")
                 self.caller_token += flow_token(signer, CALLER, call_id, contact, reach)
         tokens = self.caller_token
+        if self.party_tokens:
+            tokens += self.party_tokens
         if target.received and not target.path:
             tokens += flow_token(signer, CALLEE, call_id, target.uri, target.received)
         if target.our_name and self.names_us(target):

@@ -29,7 +29,9 @@ cdef int TRANSACTIONS_REFUSED, TRYING
 cdef bytes CAPABILITIES, FAULT, NOTHING, OVERLOAD, REQUEST
 
 @cython.locals(target=Target)
-cdef Target usual_target(Relay relay)
+cdef Target usual_target(Relay relay, bint own_route)
+
+cdef bint is_refer(Message request) except -1
 
 @cython.final
 cdef class Outcome(Pending):

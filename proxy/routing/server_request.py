@@ -27,6 +27,7 @@ from proxy.limits.counters import (
     TOO_MANY_HOPS,
     TRANSACTIONS_REFUSED,
 )
+from proxy.registrar.layout import UNROUTED
 from proxy.registrar.lookup import Target
 from proxy.routing import remembering
 from proxy.routing.called_contact import target_within
@@ -49,6 +50,8 @@ from proxy.routing.relay import Relay
 from proxy.routing.reply import Reply, ReplyRewriter
 from proxy.routing.route import is_shown, prepare_routes
 from proxy.routing.server import Server
+from proxy.routing.toll_fraud.destinations import mark_referred
+from proxy.routing.toll_fraud.refer import identify_sender, screen_refer
 from proxy.routing.visits import has_looped
 from proxy.routing.worker_context import WorkerContext
 from proxy.sip.address import Address, address_of
@@ -133,12 +136,21 @@ class Outcome(Pending):
                 self.kept = key
 
 
-def usual_target(relay: Relay) -> Target:
+def usual_target(relay: Relay, own_route: bool) -> Target:
     """Along the Route, or to the Request-URI; within a call strangers learn no withheld name."""
     target = target_within(relay)
+    if relay.referred_uri:
+        mark_referred(relay, target)
+    elif not own_route and len(relay.message.to_tag) > 0:
+        target.provenance = UNROUTED
     if may_withhold(relay.message) and len(relay.message.to_tag) > 0:
         withhold(relay, target)
     return target
+
+
+def is_refer(request: Message) -> bool:
+    """Return True for a REFER; the first letter rules out most requests cheaply."""
+    return request.data[request.start] == ord("R") and request.method == "REFER"
 
 
 class ServerRequest(Server):
@@ -197,6 +209,8 @@ class ServerRequest(Server):
             or is_shown(message.request_uri)
         ):
             self.prepare()
+            if self.in_dialog and is_refer(message):
+                policy = partial(identify_sender, policy)
             if not self.own_route and len(self.relaying.routes()) > 0:
                 policy = partial(after_names, policy)
             if self.from_home:
@@ -362,6 +376,8 @@ class ServerRequest(Server):
             outcome.begin()
         if self.cancelled:
             self.refuse(487)
+        if is_refer(self.message) and not self.from_home:
+            screen_refer(self, targets)
         if self.answered or self.dropped or not self.may_be_relayed() or not self.hold():
             if self.elsewhere:
                 raise Dispatched
@@ -381,7 +397,7 @@ class ServerRequest(Server):
         context.silence = 0.0 if silence is None else silence
         context.rings_on = ring_on
         if targets is None:
-            context.start_one(usual_target(self.relaying), now)
+            context.start_one(usual_target(self.relaying, self.own_route), now)
         elif len(targets) == 1:
             context.start_one(targets[0], now)
         elif targets:

@@ -8,6 +8,7 @@ from proxy.routing.signing.flow_token cimport contact_at, tell_caller
 from proxy.routing.policy.request cimport Request
 from proxy.routing.relay cimport Relay
 from proxy.routing.route cimport took_our_own
+from proxy.routing.toll_fraud.guard cimport may_forward
 from proxy.routing.worker_context cimport WorkerContext
 from proxy.sip.address cimport Address
 from proxy.sip.headers cimport Via

@@ -38,6 +38,7 @@ from proxy.routing.policy.request import Request, request_from
 from proxy.routing.privacy import withheld_lines
 from proxy.routing.relay import Relay
 from proxy.routing.signing.flow_token import contact_at, tell_caller
+from proxy.routing.toll_fraud.guard import may_forward
 from proxy.routing.worker_context import WorkerContext
 from proxy.sip.address import Address
 from proxy.sip.header_ids import CONTACT, MAX_BREADTH, RECORD_ROUTE, ROUTE, VIA
@@ -174,6 +175,8 @@ def ack_passed_on(worker: WorkerContext, ack: Message, source: Address, listener
     way = -1 if address is None else relay.way_out(target, address)
     if address is None or way < 0:
         return False
+    if not may_forward(relay, target, address, False):
+        return True
     relay.fix_via()
     branch = relay.branch(target, 0)
     worker.layer.send(relay.build(target, branch, way, relay.breadth()), address, way)
@@ -280,7 +283,7 @@ def send_at(request: Request, target: Target, address: Address, breadth: int) ->
     worker = request.worker
     relay = request.relaying
     listener = relay.way_out(target, address)
-    if listener < 0:
+    if listener < 0 or not may_forward(relay, target, address, False):
         worker.counters.add(DROP_REQUESTS, 1)
         return
     relay.fix_via()

@@ -7,6 +7,7 @@ from proxy.routing.signing.signer cimport Signer
 from proxy.routing.identity cimport Identity
 from proxy.routing.questions.pending cimport Pendings
 from proxy.routing.ratelimit cimport Ratelimit
+from proxy.routing.toll_fraud.protected cimport ProtectedAddresses
 from proxy.shm.flows cimport Flows
 from proxy.shm.process_table cimport Counters
 from proxy.transaction.layer cimport TransactionLayer
@@ -37,6 +38,7 @@ cdef class WorkerContext:
     cdef public object authentication
     cdef public object user_lookup
     cdef readonly object addresses
+    cdef readonly ProtectedAddresses protected
     cdef public Ratelimit pipes
     cdef public object hand_over, tell_nodes
     cdef readonly object toolbox

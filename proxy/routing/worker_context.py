@@ -18,6 +18,7 @@ from proxy.routing.policy_faults import PolicyFaults
 from proxy.routing.questions.pending import Pendings
 from proxy.routing.ratelimit import Ratelimit
 from proxy.routing.signing.signer import Signer
+from proxy.routing.toll_fraud.protected import ProtectedAddresses
 from proxy.routing.toolbox import Toolbox
 from proxy.shm.flows import Flows
 from proxy.shm.history import Event
@@ -91,11 +92,11 @@ class WorkerContext:
         self.layer = layer
         self.signer = signer
         self.identity = identity
-        self.counters = counters
-        self.log = log
+        self.counters, self.log = counters, log
         self.resolve = resolve
         self.literals: dict[bytes, Address] = {}  # URIs and addresses seen as text
         self.addresses = AddressGroups()
+        self.protected = ProtectedAddresses(self.addresses)
         # what other processes of this node tell a worker: the first byte says which of these it is
         self.internal_messages: dict[int, Callable[[bytes], None]] = {}
         # hand_over(listener, sockaddr, data): whether it was another worker's and has gone there

@@ -53,6 +53,7 @@ class GatewayFollower:
             self._worker.gateways = gateways = gateways_from(self._source, table)
             gateways.take_patience(config.gateways)
             switch(self._source, table, self._known)
+            self._addresses.look()  # their addresses are protected from the first request on
         if is_new or config is not self._config:  # after a reload the worker's names are new
             self._config = config
             take_names(self._worker, self._source.groups)

@@ -47,6 +47,7 @@ class Revision:
         )
         worker.on_reply = self.script.on_reply
         worker.hides, worker.transfers = self.script.hides, self.script.transfers
+        worker.protected.set_peers(peer_hosts(child))
         use_limits(config, worker)
         worker.shedder.use_rules(overload_rules(config))
         worker.toolbox.find_password = self.script.find_password
@@ -71,6 +72,19 @@ def flood_guard_of(child: Child, bans: Bans | None) -> FloodGuard | None:
     counters = child.tables.slots.counters(child.slot)
     urgent = emergency_names(child.config).are_in
     return FloodGuard(sources, counters, FLOOD_STOPPED, FLOOD_DISPLACED, bans.over, urgent)
+
+
+def peer_hosts(child: Child) -> set[bytes]:
+    """Return the hosts of the other cluster nodes, the virtual IPs and the homes.
+
+    This node's own hosts are left out, because only its listeners are protected there.
+    """
+    hosts: set[str] = set()
+    for cluster in child.config.cluster.clusters:
+        hosts.update(peer.host for peer in cluster.peers.values())
+        hosts.update(tag.address for tag in cluster.tags.values() if tag.address)
+        hosts.update(home.rpartition(":")[0].strip("[]") for home in cluster.homes)
+    return {host.encode() for host in hosts} - {each.host for each in child.listeners}
 
 
 def identity_of(child: Child) -> Identity:

@@ -21,6 +21,7 @@ from proxy.transaction.states import State
 
 UNANSWERED = 408
 UNREACHABLE = 503
+FORBIDDEN = 403
 NOBODY = TransactionUser()
 CANCEL_PATIENCE = 1  # a timer
 
@@ -58,6 +59,7 @@ class ClientRequest(TransactionUser):
         self.client: Transaction | None = None
         self.acknowledgement = b""
         self.finished = False
+        self.may_reach: Callable[[Address], bool] | None = None  # asked before it is sent
 
     @property
     def branch(self) -> bytes:
@@ -103,6 +105,9 @@ class ClientRequest(TransactionUser):
     def _send(self, address: Address) -> None:
         worker = self.worker
         layer = worker.layer
+        if self.may_reach is not None and not self.may_reach(address):
+            self.finish(FORBIDDEN)
+            return
         listener = worker.identity.listener_by(address, self.preferred, 0)
         if layer.full():
             worker.counters.add(TRANSACTIONS_REFUSED, 1)

@@ -30,6 +30,7 @@ from proxy.routing.hiding.shown import rewritten
 from proxy.routing.logins import gateway_on, new_cnonce
 from proxy.routing.next_hop.flows import reached_now
 from proxy.routing.server_request import ServerRequest
+from proxy.routing.toll_fraud.destinations import own_request_may_reach
 from proxy.routing.worker_context import WorkerContext
 from proxy.sip.address import Address
 from proxy.sip.digest_client import CHALLENGED, Login
@@ -334,6 +335,9 @@ class OwnRequests:
 
         request = RequestWithin(self.worker, method, name, build, report)
         request.hear, request.number = hear, number
+        request.may_reach = partial(
+            own_request_may_reach, self.worker, record, leg, to_caller, method
+        )
         request.log_in = partial(
             self._log_in, record.key, leg.tag, to_caller, method, report, content, login, hear
         )

@@ -20,6 +20,7 @@ from proxy.routing.client.client_request import UNANSWERED, Build, ClientRequest
 from proxy.routing.next_hop.flows import reachable
 from proxy.routing.next_hop.homes import is_private
 from proxy.routing.questions.pending import LATE, Pending
+from proxy.routing.toll_fraud.destinations import own_request_may_reach_binding
 from proxy.routing.worker_context import WorkerContext
 from proxy.sip.headers import parse_name_addr, split_commas
 from proxy.sip.message import Message
@@ -110,9 +111,11 @@ class Sending(Pending):
             self.worker.counters.add(OWN_REQUESTS, 1)
             name = self.call_id + b" " + target.uri + b" " + target.received + target.path
             build = partial(self._datagram, target)
-            Copy(self.worker, self.wanted.method, name, build, self).send_to(
-                next_hop_of(target), target.socket
+            copy = Copy(self.worker, self.wanted.method, name, build, self)
+            copy.may_reach = partial(
+                own_request_may_reach_binding, self.worker, target, copy.method
             )
+            copy.send_to(next_hop_of(target), target.socket)
 
     def _targets(self) -> list[Target]:
         """The phones of a user of ours, else the URI itself."""

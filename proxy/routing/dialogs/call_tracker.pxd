@@ -10,6 +10,7 @@ from proxy.dialog.store cimport DialogStore
 from proxy.dialog.steps cimport description_kept
 from proxy.dialog.tracker cimport Tracker
 from proxy.dialog.validation cimport other_side, remote_target
+from proxy.registrar.domains cimport Domains
 from proxy.registrar.lookup cimport Target
 from proxy.routing.dialogs.cseq cimport name_refer, renumber, unshifted
 from proxy.routing.fork_branch cimport Branch, BranchUser
@@ -58,7 +59,7 @@ cdef class CallTracker:
     @cython.locals(dialog=Dialog, store=DialogStore, found=bytes)
     cdef bint is_elsewhere(self, Relay relay, bint heard, list unheard) except *
     @cython.locals(relay=Relay, client=Transaction, dialog=Dialog, seen=Address, contact=bytes,
-                   listener=Address, socket=bytes, flags=int)
+                   listener=Address, socket=bytes, flags=int, aor=bytes)
     cdef answered(self, BranchUser fork, int status, Message message, Branch branch)
     cdef hung_up(self, Dialog dialog, unsigned int cseq, int status)
     @cython.locals(dialog=Dialog, asking=bytes, asking_reached=bytes)
@@ -87,6 +88,8 @@ cdef class CallTracker:
 
 @cython.locals(uri=bytes)
 cdef int said_in_from(Relay relay) except -1
+@cython.locals(uri=bytes, domains=Domains)
+cdef bint is_named_by_to(Relay relay, bytes aor) except -1
 cdef bint has_gone_far(Relay relay, Target target) except *
 @cython.locals(hidden=bytes)
 cdef bytes told_before(Dialog dialog)

@@ -21,6 +21,7 @@ from proxy.dialog.layout import (
     AT_LEGS,
     AT_OWNER,
     AT_STATE,
+    CALLER_CERTIFIED,
     CALLER_DESCRIBED,
     JOINT,
     LEG_DESCRIBED,
@@ -39,6 +40,7 @@ from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.steps import description_kept
 from proxy.dialog.tracker import Tracker
 from proxy.dialog.validation import Validity, other_side, remote_target, validate
+from proxy.errors import BadMessage
 from proxy.registrar.lookup import Target
 from proxy.routing.dialogs.cseq import name_refer, renumber, unshifted
 from proxy.routing.dialogs.unheard import with_unheard_callee
@@ -120,6 +122,8 @@ class CallTracker:
                 return True
         listener: Address = self.worker.identity.listeners[relay.listener]
         reached = caller_reached_at(message, source)
+        if source.name and self.worker.protected.trusts(self.worker.gateways, source):
+            flags |= CALLER_CERTIFIED
         account = relay.account
         if account:
             flags |= said_in_from(relay)
@@ -251,8 +255,17 @@ class CallTracker:
             if message.status < 200:
                 dialog.provisional(message, socket, seen.reach, contact, branch.reached, flags)
             else:
-                if flags:
+                if flags or (  # billing needs the number, also if the caller named the gateway
+                    not branch.target.methods
+                    and relay is not None
+                    and self.worker.protected.contains(
+                        self.worker.identity, self.worker.gateways, seen
+                    )
+                ):
                     dialog.told = way(relay, branch.target)
+                aor = branch.target.aor
+                if aor and relay is not None and not is_named_by_to(relay, aor):
+                    dialog.told = {**(dialog.told or {}), b"answered_by": aor}
                 if self.worker.transfers and not branch.target.methods:  # no phone of ours
                     flags |= LEG_DESCRIBED
                 dialog.answered(message, socket, seen.reach, contact, branch.reached, flags)
@@ -453,6 +466,18 @@ def said_in_from(relay: Relay) -> int:
     if address_in(uri) == relay.account:
         return SIGNED_FROM
     return WITHHELD_FROM if is_nobody(parse_uri(uri)) else 0
+
+
+def is_named_by_to(relay: Relay, aor: bytes) -> bool:
+    """Return True if To names this AoR, so that the record need not store it."""
+    uri = relay.message.to_uri
+    if len(uri) == len(aor) + 4 and uri.endswith(aor):
+        return True
+    domains = relay.worker.registrar.rules.domains
+    try:
+        return domains.aor(parse_uri(uri)) == aor
+    except BadMessage:
+        return False
 
 
 def has_gone_far(relay: Relay | None, target: Target) -> bool:

@@ -21,12 +21,15 @@ from proxy.dialog.layout import AT_STATE
 from proxy.dialog.nat import caller_reached_at
 from proxy.dialog.route_set import target_of
 from proxy.dialog.states import DialogState
+from proxy.registrar.layout import REFERRED
 from proxy.registrar.lookup import Target
 from proxy.routing.auth.authentication import User
 from proxy.routing.called_contact import target_reached
 from proxy.routing.client.own_requests import invites_of
 from proxy.routing.dialogs.watching import is_colleague
 from proxy.routing.hiding.between import call_shown
+from proxy.routing.toll_fraud.destinations import is_trusted
+from proxy.routing.toll_fraud.protected import host_in
 from proxy.routing.worker_context import WorkerContext
 from proxy.shm.table import Table
 from proxy.sip.header_ids import RECORD_ROUTE
@@ -123,6 +126,8 @@ async def take_from_outside(request: Request, call: DialogRecord, user: bytes) -
     replacing = REPLACING % (message.call_id, message.from_tag, tag)
     contact = target_of(message)
     reached = caller_reached_at(message, request.source)
+    if not reached and is_trusted(worker, request.source):  # a PBX may be called at its address
+        reached = request.source.reach if host_in(contact) == request.source.host else b""
     await request.sleep(BREATH_S)  # the telephone has to know its own call before it replaces that
     # The worker that has the call is found by its Call-ID (R3), as it would be for a datagram.
     socket = worker.identity.listeners[request.listener].reach
@@ -141,6 +146,7 @@ def ring_too(worker: WorkerContext, data: bytes) -> None:
     target = phone_at(worker, user, contact)
     if target is None:
         target = target_reached(contact, reached, socket)
+        target.provenance = 0 if reached else REFERRED
     target.headers = replacing
     for invite in invites_of(worker, key):
         context = invite.context

@@ -49,6 +49,8 @@ from proxy.routing.joints.streams import address_at, is_carried
 from proxy.routing.joints.transfer import LIMIT_S, Transfer, moved_end
 from proxy.routing.questions.pending import Pending
 from proxy.routing.server_request import ServerRequest
+from proxy.routing.toll_fraud.payers import user_with
+from proxy.routing.toll_fraud.refer import UNKNOWN_SENDER, is_exempt, reject_refer
 from proxy.routing.worker_context import WorkerContext
 from proxy.sip.address import Address, address_of
 from proxy.sip.message import Message, parse
@@ -182,17 +184,33 @@ async def accept(
 async def payer(request: Request) -> User | None:
     """At whose expense the new call is: a user of ours, who shows his password if there is [auth].
 
-    None for anybody else: what he may do is decided by his address, as for any call of his.
+    None for a gateway or a trusted address, which is judged by its address as for any call. With
+    [auth] any other sender is rejected.
     """
     if request.gateway is not None or request.source_group >= 0:
         return None
     if request.must_authenticate:
         return await request.authorize(own=False)
+    if request.relaying.account:  # the dialog knows the user, although From does not name one
+        return await authorize_party(request)
     if not request.is_from_us:
+        if not is_exempt(request.relaying):
+            reject_refer(request, UNKNOWN_SENDER)
         return None
     uri = parse_uri(request.message.from_uri)
     home = request.worker.registrar.rules.domains.home_of(uri.host) or uri.host
     return User(unescape_user(uri.user), home, home)
+
+
+async def authorize_party(request: Request) -> User | None:
+    """Authenticate the sender of a REFER in the realm of the user at that end of the dialog.
+
+    The source address alone must not authorise a charge, because it can be forged over UDP.
+    """
+    auth = request.worker.authentication
+    assert auth is not None
+    realm = user_with(request.worker, request.relaying.account).realm
+    return await request.authorize(None if auth.rules.realm else realm, own=False)
 
 
 def begin(

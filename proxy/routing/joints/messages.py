@@ -37,7 +37,7 @@ class Acknowledgement(ClientRequest):
     def _send(self, address: Address) -> None:
         identity = self.worker.identity
         listener = identity.listener_by(address, self.preferred, 0)
-        if listener >= 0:
+        if listener >= 0 and (self.may_reach is None or self.may_reach(address)):
             here = identity.named(listener, self.our_name)
             datagram = self.build("ACK", self._via(listener, b"ACK"), here)
             self.worker.layer.send(datagram, address, listener)

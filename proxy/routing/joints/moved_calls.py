@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, NamedTuple
 
 from proxy.constants import INTERNAL_LISTENER, LOOK_MESSAGE, reason_phrase
@@ -23,6 +24,7 @@ from proxy.routing.hiding.timers import note_told
 from proxy.routing.joints.home import Home
 from proxy.routing.joints.messages import Acknowledgement
 from proxy.routing.joints.own_side import OwnSide
+from proxy.routing.toll_fraud.destinations import own_request_may_reach
 from proxy.routing.worker_context import WorkerContext
 
 
@@ -137,6 +139,7 @@ class MovedCalls:
         name = b"%b %b ACK %d" % (end.key, end.tag, number)
         made = Acknowledgement(self.worker, "ACK", name, build, ignore)
         made.way = way
+        made.may_reach = partial(own_request_may_reach, self.worker, record, leg, to_caller, "ACK")
         return made
 
     def acknowledge(self, end: End, number: int, body: bytes) -> Acknowledgement | None:

@@ -2,25 +2,24 @@
 
 from __future__ import annotations
 
-from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.ended_call import account_of
 from proxy.dialog.joint import is_joint
-from proxy.dialog.layout import LEG_ELSEWHERE, LEG_TAG
-from proxy.dialog.record import leg_string
-from proxy.registrar.lookup import Target
 from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD
+from proxy.routing.relay import Relay
+from proxy.routing.toll_fraud.parties import parties_of
+from proxy.routing.toll_fraud.refer import objection_to
 from proxy.routing.worker_context import WorkerContext
-from proxy.sip.uri import Uri, parse_uri
-from proxy.subscriptions.user_calls import place_of
 
 
 class OtherSide:
     """The receiver of what comes within a call; `dialog` is None where calls are not tracked."""
 
-    def __init__(self, worker: WorkerContext, dialog: Dialog | None) -> None:
+    def __init__(
+        self, worker: WorkerContext, dialog: Dialog | None, relay: Relay | None = None
+    ) -> None:
         self.worker = worker
         self.dialog = dialog
+        self.relay = relay
 
     def takes(self, method: str) -> bool:
         """Whether it says that it takes such a request: a phone does when it registers.
@@ -37,27 +36,8 @@ class OtherSide:
             return True  # that is this server, which says no by itself
         if record.joined or record.plan:  # we have begun to carry out transfers in it
             return False
-        leg = record.callee(leg_string(dialog.payload, dialog.leg, LEG_TAG)) or Leg()
-        if dialog.from_caller:
-            uri, side, is_phone = record.to_uri, leg, not leg.flags & LEG_ELSEWHERE
-        else:
-            uri, side, is_phone = caller_of(record), record.caller, False
-        wanted, address = METHOD_BITS.get(method, OTHER_METHOD), parse_uri(uri)
-        phone = phone_at(self.worker, address, side.contact)
-        if phone is not None:
-            return phone.methods & wanted > 0
-        return is_phone and self.worker.registrar.rules.domains.home_of(address.host) is not None
-
-
-def phone_at(worker: WorkerContext, user: Uri, contact: bytes) -> Target | None:
-    """The registered phone of a user that a call has this contact of; None: it is none of his."""
-    for phone in worker.registrar.phones_of(user, "", worker.wall):
-        if place_of(phone.uri) == place_of(contact):
-            return phone
-    return None
-
-
-def caller_of(record: DialogRecord) -> bytes:
-    """The address by which the caller may be registered."""
-    account = account_of(record)
-    return b"sip:" + account if account else record.from_uri
+        receiver = parties_of(self.worker, dialog)[1]
+        if method == "REFER" and self.relay is not None and objection_to(self.relay, None):
+            return False  # transfer() then bills the transferor, or rejects an unknown one
+        wanted = METHOD_BITS.get(method, OTHER_METHOD)
+        return receiver.binding is not None and receiver.binding.methods & wanted > 0

@@ -17,6 +17,7 @@ from proxy.constants import BRANCH_COOKIE
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.due import presume_ack
+from proxy.dialog.ended_call import account_of
 from proxy.dialog.joint import (
     ASKING,
     End,
@@ -221,7 +222,10 @@ def who_parked(record: DialogRecord) -> bytes:
     """Who has left a caller at a place; empty: nobody, or a command."""
     if record.transferred_by:
         return b"sip:" + record.transferred_by if b"@" in record.transferred_by else b""
-    return b"" if is_there(record, True) else record.from_uri  # who had called the place before
+    if is_there(record, True):
+        return b""
+    account = account_of(record)  # of an attended transfer's transferor, who called the slot first
+    return b"sip:" + account if account else record.from_uri
 
 
 def connect(joints: Joints, dialog: Dialog, parked: Parked) -> None:

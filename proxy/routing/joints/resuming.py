@@ -11,20 +11,20 @@ from typing import TYPE_CHECKING
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import account_of
-from proxy.dialog.joint import STARTING, End, Plan
+from proxy.dialog.joint import STARTING, End, Plan, parked_in
 from proxy.limits.counters import TRANSFERS
 from proxy.routing.auth.authentication import User
 from proxy.routing.joints.accepting import make_call
 from proxy.routing.joints.joints import Joints
-from proxy.routing.joints.other_side import caller_of, phone_at
 from proxy.routing.joints.referral import side_of
 from proxy.routing.joints.starting import start
 from proxy.routing.joints.streams import address_at
 from proxy.routing.joints.transfer import moved_end
 from proxy.routing.policy.request import call_from
+from proxy.routing.toll_fraud.parties import local_aor, party_at
+from proxy.routing.toll_fraud.payers import recall_payer, user_with
 from proxy.routing.worker_context import WorkerContext
 from proxy.sip.address import address_from, address_of
-from proxy.sip.uri import parse_uri, unescape_user
 
 if TYPE_CHECKING:
     from proxy.routing.core import ProxyCore
@@ -54,13 +54,17 @@ def call(core: ProxyCore, dialog: Dialog, plan: Plan) -> None:
     side = side_of(record, leaver)
     talkers = [(record, leaver)] + ([] if other is None else [(other.record(), moved)])
     plan.listener = 0 if side is None else worker.identity.sockets.get(side.socket, 0)
-    accepted = make_call(joints, dialog, plan, payer(worker, talkers))
+    recalls = is_recall(dialog, plan)
+    user = recall_payer(worker, record, plan.target) if recalls else payer(worker, talkers)
+    accepted = make_call(joints, dialog, plan, user)
     if accepted is None or side is None:
         joints.transfer(dialog.key).fail(b"481 Call/Transaction Does Not Exist")
         return
-    seen = address_at(record.source if leaver.is_caller else side.destination)
+    seen = address_at(record.source if leaver.is_caller or recalls else side.destination)
     source = seen or address_of(b"127.0.0.1", 0)
     invite = call_from(worker, accepted.invite, source, plan.listener, accepted.user)
+    if recalls:
+        invite.relaying.referred_uri = plan.target
     accepted.begin(invite)
     invite.run(core.policy)
 
@@ -75,10 +79,18 @@ def payer(worker: WorkerContext, talkers: list[Talker]) -> User | None:
         if name:
             return User(name, domain, domain)
     for record, end in talkers:
-        uri = parse_uri(caller_of(record) if end.is_caller else record.to_uri)
-        home, side = worker.registrar.rules.domains.home_of(uri.host), side_of(record, end)
-        if home is None or side is None or not uri.user:
+        leg = record.callee(end.tag)
+        if leg is None:
             continue
-        if worker.authentication is None or phone_at(worker, uri, side.contact) is not None:
-            return User(unescape_user(uri.user), home, home)
+        aor = party_at(worker, record, leg, end.is_caller).aor
+        if not aor and worker.authentication is None:  # then From and To are taken on trust
+            aor = local_aor(worker, record.from_uri if end.is_caller else record.to_uri)
+        if aor:
+            return user_with(worker, aor)
     return None
+
+
+def is_recall(dialog: Dialog, plan: Plan) -> bool:
+    """Return True if a plan recalls the party that parked the call, rather than `back_to`."""
+    parked = parked_in(dialog.payload)
+    return parked is not None and not parked.back_to and plan.command == parked.place

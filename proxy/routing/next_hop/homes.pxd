@@ -7,7 +7,7 @@ from proxy.routing.worker_context cimport WorkerContext
 from proxy.sip.message cimport Message
 
 cdef int RECORD_ROUTE, ROUTE
-cdef bytes PARAM, TRACKED_ELSEWHERE, WOKEN
+cdef bytes PARAM, WOKEN
 cdef double SILENCE
 
 @cython.locals(phone=Target, each=Target)

@@ -490,7 +490,7 @@ class Request(ServerRequest):
     @property
     def other_side(self) -> OtherSide:
         """Who gets what the sender says within their call."""
-        return OtherSide(self.worker, self._dialog())
+        return OtherSide(self.worker, self._dialog(), self.relaying)
 
     @property
     def transferred_by(self) -> User | None:
@@ -527,6 +527,8 @@ class Request(ServerRequest):
             return None
         at = self.source, self.listener
         call = call_from(self.worker, accepted.invite, *at, accepted.user)
+        if accepted.user is not None:
+            call.relaying.referred_uri = accepted.invite.request_uri
         await accepted.bring(self, call)
         return call
 
@@ -644,6 +646,8 @@ class Request(ServerRequest):
         user = await authorize(self, auth, realm, as_registrar, own)
         if user is not None and self.relaying.invite:
             self._keep_account(user.aor)
+        elif user is not None and self.method in ("REFER", "MESSAGE"):
+            self.relaying.account = user.aor
         return user
 
     def _keep_account(self, account: bytes) -> None:

@@ -349,9 +349,9 @@ def test_a_phone_sends_a_call_on_that_another_has_declined_before(tmp_path, cont
     assert told == [[b"sip:carol@example.com", b"bob@example.com", b"example.com"]] * asked
 
 
-def test_who_is_called_at_a_domain_of_others_forwards_under_that_name(tmp_path):
+def test_forwarder_is_the_owner_of_the_binding_and_not_the_request_uri(tmp_path):
     kit = with_policy(tmp_path, SECOND.replace("lookup()", "lookup('sip:bob@example.com')"))
     kit.register("sip:bob@example.com", f"sip:bob@{PHONES['bob']}")
     invite = kit.answer(kit.request("INVITE", "sip:bob@other.example")[-1], 486)[-1]
     send_on(kit, invite, "<sip:carol@example.com>")
-    assert [fields["user"] for *_, fields in kit.world.log.events] == [b"bob@other.example"]
+    assert [fields["user"] for *_, fields in kit.world.log.events] == [b"bob@example.com"]

@@ -50,6 +50,11 @@ class Call:
         refer = phone.in_dialog("REFER", headers=lines, cseq=str(number))
         return self.kit.receive(refer, source=phone.address)
 
+    def trust_callee(self) -> "Call":
+        """Put the callee into the `address` table, so that it may send a REFER."""
+        self.kit.add_address(1, "198.51.100.7")
+        return self
+
     def records(self) -> list[DialogRecord]:
         """The tracked calls, in the order in which they began."""
         found = self.kit.world.dialog_table.scan(0, 100)[0]
@@ -87,12 +92,9 @@ def test_an_answer_for_our_address_is_none_for_a_call_that_hides_nothing():
 def test_nobody_lets_others_pay():
     """Who was called knows all names and the Route of the call, but no password."""
     call = Call()
-    accepted, told = call.refer("sip:0900@198.51.100.9", 10, by_callee=True)
-    assert (accepted.message.status, told.to.host) == (202, b"198.51.100.7")
-    call.kit.answer(told, 200)
-    (last,) = call.kit.advance(0)
-    assert last.message.body == b"SIP/2.0 407 Proxy Authentication Required\r\n"
-    assert last.header("Subscription-State") == "terminated;reason=noresource"
+    (rejected,) = call.refer("sip:0900@198.51.100.9", 10, by_callee=True)
+    assert (rejected.message.status, rejected.to.host) == (403, b"198.51.100.7")
+    assert call.kit.advance(0) == []
 
 
 @pytest.mark.parametrize("group", [0, 1, None])
@@ -108,7 +110,7 @@ def test_an_office_server_is_known_by_its_address(group):
 
 
 def test_one_transfer_at_a_time():
-    call = Call()
+    call = Call().trust_callee()
     statuses = [
         call.refer(f"sip:{user}@example.com", number, by_callee=True)[0].message.status
         for number, user in enumerate(("carol", "bob"), 10)
@@ -141,12 +143,13 @@ def login_for(call: Call, number: int, uri: str = OUTSIDE) -> str:
 
 def test_who_wants_no_news_gets_none():
     """RFC 4488 §4."""
-    (accepted,) = Call().refer("sip:carol@example.com", 10, "Refer-Sub: False", by_callee=True)
+    call = Call().trust_callee()
+    (accepted,) = call.refer("sip:carol@example.com", 10, "Refer-Sub: False", by_callee=True)
     assert (accepted.message.status, accepted.header("Refer-Sub")) == (202, "false")
 
 
 def test_a_call_that_is_over_is_not_transferred():
-    call = Call()
+    call = Call().trust_callee()
     (bye,) = call.kit.follow_up(call.answer, "BYE")
     call.kit.answer(bye, 200)
     (answer,) = call.refer("sip:carol@example.com", 10, by_callee=True)

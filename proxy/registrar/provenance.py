@@ -1,0 +1,42 @@
+"""Where the REGISTER of a binding came from, for bindings that do not lead back to their source.
+
+The proxy needs this to decide whether a Contact or a Path may lead to a gateway
+(proxy/routing/toll_fraud). Most bindings are reached at the source of their REGISTER and store
+nothing.
+"""
+
+from __future__ import annotations
+
+from proxy.errors import BadMessage
+from proxy.sip.address import Address
+from proxy.sip.header_ids import VIA
+from proxy.sip.headers import parse_via
+from proxy.sip.message import Message
+from proxy.sip.uri import parse_uri
+
+FURTHER_VIAS = 3
+HOST_BYTES = 45  # of the longest IPv6 address
+
+
+def hosts_passed(request: Message, source: Address) -> bytes:
+    """Return the source host of a REGISTER and the hosts of its further Vias, space-separated."""
+    if request.via_count == 1:
+        return source.host
+    hosts = [source.host]
+    for value in request.values(VIA)[1 : 1 + FURTHER_VIAS]:
+        try:
+            via = parse_via(value)
+        except BadMessage:
+            break
+        hosts.append((via.received or via.host)[:HOST_BYTES])
+    return b" ".join(hosts)
+
+
+def leads_to_source(contact: bytes, received: bytes, path: bytes, source: Address) -> bool:
+    """Return True if requests for a binding go to the host that registered it."""
+    if path:
+        return False
+    if received and (source.flow or contact[:5].lower() != b"sips:"):
+        return True
+    uri = parse_uri(contact)
+    return (uri.maddr or uri.host) == source.host

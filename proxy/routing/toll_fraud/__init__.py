@@ -1,0 +1,1 @@
+"""Toll-fraud protection that applies to every policy (see SECURITY.md)."""

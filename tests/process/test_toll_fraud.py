@@ -1,0 +1,127 @@
+"""Toll-fraud attempts against a real server with the set-up of docs/provider.md."""
+
+from __future__ import annotations
+
+import json
+import select
+import socket
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from loadtests.machine.ports import free_port
+from tests.process.process_harness import START_S, wait_for
+from tests.process.test_provider import SOUTH, VOICEMAIL, Machine
+from tests.unit.routing.toll_fraud.agents import ALICE, BOB, DAVE, PASSWORD, PREMIUM, Agent
+
+MOBILE = "+491702222222"  # the tutorial sends these numbers to the carrier "south"
+TO_PREMIUM = f"sip:{PREMIUM}@example.com"
+
+
+class Provider:
+    """The tutorial's server, and user agents that talk to it over UDP."""
+
+    def __init__(self, machine: Machine) -> None:
+        self.machine = machine
+        self.sockets: dict[Agent, socket.socket] = {}
+        port = machine.port
+        self.carrier, self.voicemail = (Agent(self, at, port=port) for at in (SOUTH, VOICEMAIL))
+        self.alice, self.bob, self.dave = (
+            Agent(self, f"127.0.3.{index}", user, "example.com", port)
+            for index, user in enumerate((ALICE, BOB, DAVE), 1)
+        )
+
+    def attach(self, agent: Agent) -> None:
+        """Open the agent's socket."""
+        self.sockets[agent] = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        self.sockets[agent].bind((agent.host, self.machine.port))
+
+    def send(self, agent: Agent, data: bytes) -> None:
+        """Send a message to the server."""
+        self.sockets[agent].sendto(data, (self.machine.address, self.machine.port))
+
+    def until(self, found: Callable[[], Any]) -> Any:
+        """Deliver messages until `found` returns something."""
+        deadline = time.monotonic() + START_S
+        while True:
+            ready = select.select([*self.sockets.values()], [], [], 0.02)[0]
+            for agent, sock in self.sockets.items():
+                if sock in ready:
+                    agent.receive(sock.recv(65_535))
+            if not ready and (result := found()):
+                return result
+            assert time.monotonic() < deadline
+
+    def ctl(self, words: str) -> str:
+        """Return what a command prints."""
+        return self.machine.run(f"sipherd ctl {words}")
+
+    def billed(self) -> dict[str, str]:
+        """Return who pays for the ended calls that the carrier has answered, by number."""
+        file = self.machine.folder / "calls.jsonl"
+        cdrs = map(json.loads, file.read_text().splitlines() if file.exists() else [])
+        return {cdr["number"]: cdr["billed_to"] for cdr in cdrs if SOUTH in cdr["destination"]}
+
+
+@pytest.fixture
+def provider(tmp_path: Any) -> Iterator[Provider]:
+    machine = Machine(tmp_path / "server", "127.0.1.10", free_port(4))
+    made = Provider(machine)
+    machine.follow("Install", "Configure")
+    cdrs = f'[dialog]\ncdr_file = "{machine.folder}/calls.jsonl"\ndelete_delay = 0\n'
+    for name, old, new in (
+        ("sipherd.toml", "[dialog]\n", cdrs),
+        ("sipherd.toml", "calls = 30", "enabled = false"),  # nobody plays the carrier "north"
+        ("routing.py", "request.park(number)", "request.park(number, seconds=1)"),
+    ):
+        file = machine.place / name
+        assert old in file.read_text()
+        file.write_text(file.read_text().replace(old, new))
+    users = (f"echo {PASSWORD} | sipherd db add-user {n}@example.com" for n in (ALICE, BOB, DAVE))
+    machine.run("\n".join(["sipherd db create", *users, "systemctl start sipherd"]))
+    try:
+        assert (made.alice.register(), made.bob.register()) == (200, 200)
+        yield made
+    finally:
+        machine.run("sipherd stop")
+        for sock in made.sockets.values():
+            sock.close()
+
+
+def test_contact_at_the_carrier_is_not_called(provider: Provider) -> None:
+    second_via = "Via: SIP/2.0/UDP 10.0.0.5;branch=z9hG4bK-inner"
+    assert provider.dave.register(f"sip:{PREMIUM}@{provider.carrier.place}", second_via) == 200
+    assert provider.carrier.dial(DAVE).status == 200
+    assert (provider.voicemail.numbers(), provider.carrier.numbers()) == ([DAVE], [])
+    wait_for(lambda: "registered contact" in provider.ctl(f"history {DAVE}"))
+    assert "forbidden target" in (provider.machine.folder / "log").read_text()
+
+
+def test_refer_from_an_outside_party_does_not_reach_the_phone(provider: Provider) -> None:
+    """The tutorial takes no call from outsiders, so one learns a dialog and uses its route."""
+    call = provider.carrier.dial(BOB)
+    call.agent = Agent(provider, "127.0.3.99", port=provider.machine.port)
+    assert call.refer(TO_PREMIUM) == 403
+    assert provider.bob.requests("REFER") == []
+    assert provider.alice.dial(BOB).refer(provider.dave.aor) == 202
+    assert len(provider.bob.requests("REFER")) == 1
+
+
+def test_identity_comes_from_the_dialog(provider: Provider) -> None:
+    alice, bob, carrier = provider.alice, provider.bob, provider.carrier
+    calls = [alice.dial(MOBILE), alice.dial(MOBILE, to=bob.aor)]
+    assert calls[1].refer(TO_PREMIUM) == 202
+    provider.until(lambda: any(b" 486 " in each.body for each in alice.seen))
+    assert (carrier.requests("REFER"), carrier.numbers()) == ([], [MOBILE] * 2)
+    assert [call.send("BYE") for call in calls] == [200, 200]
+
+    incoming = carrier.dial(BOB, to="sip:0301234@carrier.example")
+    assert bob.calls[0].refer("sip:701@example.com") == 202
+    provider.until(lambda: len(bob.calls) == 2 and len(bob.requests("ACK")) >= 2)  # the recall
+    provider.until(lambda: bob.calls[1].refer(TO_PREMIUM) == 202)
+    provider.until(lambda: len(bob.requests("BYE")) == 2)
+    assert incoming.send("BYE") == 200
+    provider.until(lambda: len(provider.billed()) == 2)
+    assert provider.billed() == {MOBILE: f"{ALICE}@example.com", PREMIUM: f"{BOB}@example.com"}
