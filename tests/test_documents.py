@@ -9,6 +9,7 @@ import sys
 import textwrap
 import tomllib
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -267,7 +268,7 @@ def test_the_smallest_example(tmp_path):
 def kit_of(folder: Path, example: int) -> PolicyKit:
     script = folder / "routing.py"
     script.write_text(EXAMPLES[example])
-    return PolicyKit(script)
+    return PolicyKit(script, users={"alice": "secret"})
 
 
 def texts(sent: list[Sent]) -> list[str]:
@@ -277,7 +278,7 @@ def texts(sent: list[Sent]) -> list[str]:
 def test_the_example_of_headers(tmp_path):
     kit = kit_of(tmp_path, HEADERS)
     headers = {"User-Agent": "x", "P-Asserted-Identity": "<sip:me@example.com>"}
-    _, invite = kit.request("INVITE", "sip:0301234@example.com", headers=headers)
+    _, invite = kit.request("INVITE", "sip:0301234@example.com", headers=headers, password="secret")
     assert str(invite) == "192.0.2.50:5060 INVITE sip:+49301234@192.0.2.50:5060"
     assert invite.header("User-Agent") is None
     assert invite.header("P-Asserted-Identity") == "<sip:+4930123456@example.com>"
@@ -294,10 +295,11 @@ def test_the_example_of_the_web(tmp_path):
     kit.web.answers[url + "1"] = (200, b'{"gateway": "192.0.2.77:5060"}')
     kit.web.answers[url + "2"] = (404, b"")
     kit.web.answers[url + "3"] = (200, b"no JSON")
-    assert texts(kit.request("INVITE", "sip:+49301@example.com"))[-1].startswith("192.0.2.77:5060 ")
-    assert texts(kit.request("INVITE", "sip:+49302@example.com"))[-1].endswith("404 Not Found")
+    call = partial(kit.request, "INVITE", password="secret")
+    assert texts(call("sip:+49301@example.com"))[-1].startswith("192.0.2.77:5060 ")
+    assert texts(call("sip:+49302@example.com"))[-1].endswith("404 Not Found")
     for number in "34":
-        sent = texts(kit.request("INVITE", f"sip:+4930{number}@example.com"))
+        sent = texts(call(f"sip:+4930{number}@example.com"))
         assert sent[-1].startswith("192.0.2.50:5060 INVITE"), number
     assert kit.log == []
 

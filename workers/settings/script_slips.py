@@ -29,6 +29,7 @@ from workers.settings.policy_script import Script, compile_script
 from workers.settings.script_calls import HANDLERS, NAMES, ScriptCalls
 from workers.settings.script_doubts import doubts_of, is_starred
 from workers.settings.script_modules import codes_in
+from workers.settings.script_open_relay import find_open_relays
 from workers.settings.script_types import members
 
 if TYPE_CHECKING:
@@ -314,9 +315,16 @@ def _missing_settings(calls: ScriptCalls, config: Config) -> Iterator[Slip]:
 
 def remarks_on(script: Script, path: Path, config: Config) -> Iterator[str]:
     """What works, and perhaps not as somebody expects."""
+    calls = ScriptCalls(script, path)
+    for call in find_open_relays(calls):
+        yield (
+            f"warning: possible open relay at {calls.home(call).path}:{call.lineno}: relay() "
+            "forwards a request with a forged To tag to any host. Relay in-dialog requests only "
+            "if `request.came_by_our_route` is true"
+        )
     called = {
         ast.unparse(call.func).rpartition(".")[2]
-        for call in ScriptCalls(script, path).calls
+        for call in calls.calls
         if all(each.arg != "music" for each in call.keywords)  # else a media server plays
     }
     media = config.media

@@ -1,0 +1,112 @@
+"""No policy in the manual or in conf/ is an open relay or gives free access to a carrier."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from pathlib import Path
+
+import pytest
+
+from workers.policy_kit import PolicyKit
+from workers.settings.policy_script import load_policy
+from workers.settings.script_calls import ScriptCalls
+from workers.settings.script_open_relay import find_open_relays
+
+ROOT = Path(__file__).resolve().parents[2]
+SENDER = "198.51.100.77:5060"
+THIRD_PARTY = "203.0.113.66"
+CARRIER = "192.0.2.50"
+GATEWAY_SETS = {"carriers": CARRIER, "mobile": CARRIER, "pbx": "192.0.2.30"} | dict.fromkeys(
+    ("voicemail", "media"), "192.0.2.20"
+)
+OUTSIDER = "sip:mallory@other.example"
+CALLERS = (OUTSIDER, "sip:alice@example.com", "sip:anonymous@anonymous.invalid")
+METHODS = ("INVITE", "BYE", "MESSAGE", "OPTIONS", "REFER", "NOTIFY", "SUBSCRIBE", "REGISTER")
+THEIR_ROUTE = f"<sip:{THIRD_PARTY};lr>"
+# OURS stands for the server's own address.
+ROUTES = {
+    "no route": "",
+    "route to a third party": THEIR_ROUTE,
+    "our route without signature": "<sip:OURS;lr>",
+    "our route with a forged signature": "<sip:OURS;lr;did=1.2;k=0123456789abcdef>",
+    "our route, then a third party": f"<sip:OURS;lr>, {THEIR_ROUTE}",
+}
+REQUEST_URIS = (
+    f"sip:00123456789@{THIRD_PARTY}",
+    f"sip:+49900123456@{CARRIER}",
+    "sip:+4930123456@example.com",
+    "sip:bob@example.com",
+    f"sip:bob@example.com;maddr={THIRD_PARTY}",
+)
+
+
+def published_policies() -> dict[str, str]:
+    """Return the source of every complete policy, by file name and position."""
+    sources = {path.name: path.read_text() for path in sorted((ROOT / "conf").rglob("*.py"))}
+    for page in [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]:
+        blocks = re.findall(r"(?ms)^```python\n(.*?)^```", page.read_text())
+        sources |= {f"{page.name}-{number}": text for number, text in enumerate(blocks, 1)}
+    return {name: text for name, text in sources.items() if "def on_request" in text}
+
+
+POLICIES = published_policies()
+
+
+def forwarded_abuse(script: Path) -> list[str]:
+    """Send every abusive request; describe those that reached a third party or the carrier."""
+    kit = PolicyKit(
+        script,
+        domains=["example.com"],
+        users={"alice": "secret"},
+        profiles=["caller", "trunk", "international"],
+        gateways={
+            name: {"members": {name: {"uri": f"sip:{host}"}}} for name, host in GATEWAY_SETS.items()
+        },
+    )
+    kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
+    ours = kit.world.worker.identity.listeners[0].hostport.decode()
+    found = []
+    for method, uri, caller, tag, route in itertools.product(
+        METHODS, REQUEST_URIS, CALLERS, ("", ";tag=forged"), ROUTES
+    ):
+        if caller != OUTSIDER and method != "INVITE":
+            continue
+        headers = {"To": f"<{uri}>{tag}"}
+        if ROUTES[route]:
+            headers["Route"] = ROUTES[route].replace("OURS", ours)
+        for sent in kit.request(method, uri, caller=caller, source=SENDER, headers=headers):
+            if sent.to.host.decode() in (THIRD_PARTY, CARRIER):
+                found.append(f"{method} {uri} from {caller}, To{tag}, {route}: {sent}")
+    assert kit.count("sipherd:policy_errors") == 0, kit.log
+    return found
+
+
+def write_policy(folder: Path, source: str) -> Path:
+    (script := folder / "routing.py").write_text(source)
+    return script
+
+
+def warned_lines(script: Path) -> list[int]:
+    return [call.lineno for call in find_open_relays(ScriptCalls(load_policy(script), script))]
+
+
+def test_policies_of_the_manual_and_of_conf_are_found():
+    assert {"routing.py", "residential.py", "policy.md-1", "provider.md-1"} <= POLICIES.keys()
+
+
+@pytest.mark.parametrize("name", POLICIES)
+def test_abusive_requests_are_not_forwarded(name, tmp_path):
+    assert forwarded_abuse(write_policy(tmp_path, POLICIES[name])) == []
+
+
+@pytest.mark.parametrize("name", POLICIES)
+def test_published_policy_gets_no_open_relay_warning(name, tmp_path):
+    assert warned_lines(write_policy(tmp_path, POLICIES[name])) == []
+
+
+def test_abusive_requests_expose_an_open_relay(tmp_path):
+    source = "async def on_request(r):\n    r.relay() if r.in_dialog else r.reply(404)\n"
+    script = write_policy(tmp_path, source)
+    assert any(f"{THIRD_PARTY}:5060 INVITE" in each for each in forwarded_abuse(script))
+    assert warned_lines(script) == [2]

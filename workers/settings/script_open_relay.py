@@ -1,0 +1,208 @@
+"""Lint check for open relays: `relay()` calls that a forged in-dialog request can reach.
+
+A request is in-dialog as soon as its To header has a tag, which any sender can invent. This module
+follows the policy's control flow for such a request from an unauthenticated, unknown source.
+Where a condition cannot be evaluated, both branches are followed.
+"""
+
+from __future__ import annotations
+
+import ast
+import operator
+from collections.abc import Callable
+from typing import Any, Final
+
+from proxy.routing.request import Request
+from workers.settings.script_calls import ScriptCalls
+from workers.settings.script_types import Function
+
+_UNKNOWN: Final = object()
+_UNLISTED_SOURCE: Final = object()  # differs from every address that the policy names
+# What the attributes and methods of `Request` return for the forged request.
+_FORGED_REQUEST: Final[dict[str, object]] = {
+    "in_dialog": True,
+    "came_by_our_route": False,
+    "is_for_us": False,
+    "dialog": None,
+    "gateway": None,
+    "peer_names": (),
+    "source": _UNLISTED_SOURCE,
+    "source_group": -1,
+    "authorize": None,
+    "check_source_address": None,
+}
+_COMPARISONS: Final[dict[type, Callable[[Any, Any], object]]] = {
+    ast.Eq: operator.eq,
+    ast.NotEq: operator.ne,
+    ast.Is: operator.is_,
+    ast.IsNot: operator.is_not,
+    ast.Lt: operator.lt,
+    ast.LtE: operator.le,
+    ast.Gt: operator.gt,
+    ast.GtE: operator.ge,
+}
+
+Variables = dict[str, object]
+
+
+def find_open_relays(calls: ScriptCalls) -> list[ast.Call]:
+    """Return the `relay()` calls that would forward a forged in-dialog request to any host."""
+    tracer = _Tracer(calls)
+    for node in calls.texts[0].tree.body:
+        if isinstance(node, ast.AsyncFunctionDef) and node.name == "on_request":
+            tracer.returned_by(node)
+    return list(tracer.open_relays)
+
+
+class _Tracer:
+    """Abstract interpreter that records the `relay()` calls it reaches."""
+
+    def __init__(self, calls: ScriptCalls) -> None:
+        self._calls = calls
+        self._returns: dict[Function, list[object]] = {}
+        self._pending: list[list[object]] = []  # return values of the functions being traced
+        self.open_relays: dict[ast.Call, None] = {}
+
+    def returned_by(self, function: Function) -> list[object]:
+        """Trace a function once and return its possible results; none if it always raises."""
+        if function not in self._returns:
+            self._returns[function] = [_UNKNOWN]  # for recursive calls
+            self._pending.append([])
+            falls_through = self._run(function.body, {})
+            self._returns[function] = self._pending.pop() + ([None] if falls_through else [])
+        return self._returns[function]
+
+    def _run(self, block: list[ast.stmt], variables: Variables) -> bool:
+        """Trace statements; return True if control can reach the end of the block."""
+        return all(self._step(statement, variables) for statement in block)
+
+    def _step(self, statement: ast.stmt, variables: Variables) -> bool:
+        match statement:
+            case ast.If(test=test, body=body, orelse=orelse):
+                truth = _truth(self._evaluate(test, variables))
+                blocks = [body, orelse] if truth is None else [body if truth else orelse]
+                return self._branch(blocks, variables)
+            case ast.Return(value=value):
+                result = None if value is None else self._evaluate(value, variables)
+                self._pending[-1].append(result)
+                return False
+            case ast.Raise():
+                return False
+            case ast.Assign(targets=[ast.Name(id=name)], value=value):
+                variables[name] = self._evaluate(value, variables)
+            case ast.Expr(value=ast.Await(value=ast.Call() as call) | (ast.Call() as call)):
+                self._evaluate(call, variables)
+                function = self._calls.called(call)
+                return function is None or bool(self.returned_by(function))
+            case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
+                pass
+            case _:
+                self._step_into(statement, variables)
+        return True
+
+    def _step_into(self, node: ast.AST, variables: Variables) -> None:
+        """Trace a loop, `try`, `match` or other statement, any block of which may be skipped."""
+        for _, field in ast.iter_fields(node):
+            parts = field if isinstance(field, list) else [field]
+            if parts and isinstance(parts[0], ast.stmt):
+                self._branch([parts, []], variables)
+                continue
+            for part in parts:
+                if isinstance(part, ast.expr):
+                    self._evaluate(part, variables)
+                elif isinstance(part, ast.AST):
+                    self._step_into(part, variables)
+
+    def _branch(self, blocks: list[list[ast.stmt]], variables: Variables) -> bool:
+        """Trace alternative blocks and keep the variable values on which they agree."""
+        outcomes = [dict(variables) for _ in blocks]
+        alive = [
+            each for block, each in zip(blocks, outcomes, strict=True) if self._run(block, each)
+        ]
+        for name in {name for each in alive for name in each}:
+            variables[name] = _common([each.get(name, _UNKNOWN) for each in alive])
+        return bool(alive)
+
+    def _evaluate(self, node: ast.expr, variables: Variables) -> object:
+        match node:
+            case ast.Constant(value=constant):
+                return constant
+            case ast.Name(id=name, ctx=ast.Load()) if name in variables:
+                return variables[name]
+            case ast.Name(id=name, ctx=ast.Store()):
+                variables[name] = _UNKNOWN
+            case ast.Name():
+                constant_value = self._calls.meaning(node)
+                return constant_value if isinstance(constant_value, int) else _UNKNOWN
+            case ast.Await(value=value):
+                return self._evaluate(value, variables)
+            case ast.NamedExpr(target=ast.Name(id=name), value=value):
+                variables[name] = self._evaluate(value, variables)
+                return variables[name]
+            case ast.UnaryOp(op=ast.Not(), operand=operand):
+                truth = _truth(self._evaluate(operand, variables))
+                return _UNKNOWN if truth is None else not truth
+            case ast.BoolOp():
+                return self._short_circuit(node, variables)
+            case ast.Compare(left=left, ops=[comparison], comparators=[right]):
+                operands = self._evaluate(left, variables), self._evaluate(right, variables)
+                return _compare(comparison, *operands)
+            case ast.Attribute(value=owner, attr=name):
+                if self._calls.kind(owner) is Request:
+                    return _FORGED_REQUEST.get(name, _UNKNOWN)
+                if self._evaluate(owner, variables) is _UNLISTED_SOURCE:
+                    return _UNLISTED_SOURCE
+            case ast.Call():
+                return self._call(node, variables)
+            case _:
+                self._step_into(node, variables)
+        return _UNKNOWN
+
+    def _short_circuit(self, node: ast.BoolOp, variables: Variables) -> object:
+        deciding = isinstance(node.op, ast.Or)
+        is_certain, value = True, _UNKNOWN
+        for operand in node.values:
+            value = self._evaluate(operand, variables)
+            if _truth(value) is deciding:
+                return value if is_certain else deciding
+            is_certain &= value is not _UNKNOWN
+        return value if is_certain else _UNKNOWN
+
+    def _call(self, call: ast.Call, variables: Variables) -> object:
+        for argument in (*call.args, *(keyword.value for keyword in call.keywords)):
+            self._evaluate(argument, variables)
+        if function := self._calls.called(call):
+            return _common(self.returned_by(function))
+        if self._is_relay_without_targets(call):
+            self.open_relays[call] = None
+        result = self._evaluate(call.func, variables)
+        if result is _UNLISTED_SOURCE and ast.unparse(call.func).endswith("startswith"):
+            return False
+        return result
+
+    def _is_relay_without_targets(self, call: ast.Call) -> bool:
+        match call.func:
+            case ast.Attribute(value=owner, attr="relay") if self._calls.kind(owner) is Request:
+                named = [each.value for each in call.keywords if each.arg in ("targets", None)]
+                return all(ast.unparse(each) == "None" for each in (*call.args[:1], *named))
+        return False
+
+
+def _truth(value: object) -> bool | None:
+    return None if value is _UNKNOWN else bool(value)
+
+
+def _common(values: list[object]) -> object:
+    """Return the value if all are the same, else `_UNKNOWN`."""
+    return values[0] if values and all(each is values[0] for each in values) else _UNKNOWN
+
+
+def _compare(comparison: ast.cmpop, left: object, right: object) -> object:
+    if _UNLISTED_SOURCE in (left, right):
+        return isinstance(comparison, ast.NotEq | ast.NotIn | ast.IsNot)
+    if _UNKNOWN in (left, right) or type(comparison) not in _COMPARISONS:
+        return _UNKNOWN
+    try:
+        return _COMPARISONS[type(comparison)](left, right)
+    except TypeError:
+        return _UNKNOWN
