@@ -41,6 +41,7 @@ class InternalMessage(enum.IntEnum):
     NOTIFY = 14  # tell somebody what has become of the calls he watches (subscriptions/notice.py)
     GREEDY = 30  # who watches too many users to be given another: their names
     EVENT = 21  # for the history of other nodes (proxy/shm/history.py)
+    AUTH_DROP = 24  # cached credentials that other nodes must drop (workers/cached_answers.py)
     TRACES = 25  # somebody has begun to trace, or has ended it: look at the tracer's page
     DIALOG = 5  # look at the dialog of this key: something is due in it
     RING_TOO = RING_TOO_MESSAGE  # a phone takes a call (proxy/routing/dialogs/pickup.py)

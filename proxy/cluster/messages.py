@@ -91,6 +91,9 @@ STRAY (22): a datagram for a request that is under way at the receiver; see `wor
 
 COPY (23): a datagram alone. A request: it is under way at the sender. A response: the sender does
 not need it, and the receiver may have sent the same request.
+
+AUTH_DROP (24): drop cached credentials. It is repeated until AUTH_DROP_ACK (25) returns the same
+body; see `workers/clusterer/credential_sync.py`.
 """
 
 from __future__ import annotations
@@ -137,6 +140,8 @@ class FrameKind(IntEnum):
     EVENT = 21
     STRAY = 22
     COPY = 23
+    AUTH_DROP = 24
+    AUTH_DROP_ACK = 25
 
 
 class Hello(NamedTuple):

@@ -18,6 +18,7 @@ from workers.clocks import monotonic_ms, wall_ms
 from workers.clusterer import saved_state
 from workers.clusterer.bus import Bus
 from workers.clusterer.counts import ClusterCounts
+from workers.clusterer.credential_sync import CredentialSync
 from workers.clusterer.database_nodes import DatabaseNodes
 from workers.clusterer.messengers import EventMessenger, RowMessenger
 from workers.clusterer.nodes import configured
@@ -101,6 +102,7 @@ class ClustererProcess:
         self.topology = Topology(child, self.bus, self.memory, self.wake)
         self.rows = RowMessenger(self.topology)
         self.events = EventMessenger(self.topology)
+        self.credentials = CredentialSync(self.topology)
         self.clusters, self.stores = self.topology.clusters, self.topology.stores
         self.orders = OperatorCommands(self.topology, self.activate, self.report_soon)
         self.provisioning = DatabaseNodes(self.topology, self.orders)
@@ -231,6 +233,7 @@ class ClustererProcess:
             self.reported = self.moved
             self.provisioning.tick(now)
             self.events.tick()
+            self.credentials.retransmit(now)
             self.bus.mend(now)
             self.report.tick(now, wall_ms())
 
@@ -309,7 +312,12 @@ class ClustererProcess:
 
     def receive(self, message: bytes) -> None:
         """A message from another process of this node."""
-        takers = (self.rows.send, self.events.send, self.provisioning.receive)
+        takers = (
+            self.rows.send,
+            self.events.send,
+            self.credentials.send,
+            self.provisioning.receive,
+        )
         if not any(take(message) for take in takers):
             self.orders.receive(message)
 

@@ -1,0 +1,104 @@
+"""Delivers `auth_drop` to all other nodes, so that a removed user or old password ends everywhere.
+
+The body of an AUTH_DROP frame is a `CacheDrop` as a JSON array; later versions may append fields.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final, NamedTuple
+
+import orjson
+
+from proxy.cluster.cluster import Cluster
+from proxy.cluster.frames import Frame
+from proxy.cluster.link import Link
+from proxy.cluster.messages import FrameKind
+from proxy.errors import BadFrame
+from proxy.limits.bounds import AOR_BYTES
+from workers.cached_answers import CacheDrop, apply_drop
+from workers.clocks import monotonic_ms
+from workers.clusterer.nodes import ways
+from workers.clusterer.topology import Topology
+from workers.internal_messages import InternalMessage
+
+_MESSAGE: Final = bytes((InternalMessage.AUTH_DROP,))
+_MAX_PENDING: Final = 10_000
+_BATCH: Final = 100  # per retransmission round: the bus drops what its queue cannot hold
+
+
+class _Pending(NamedTuple):
+    """A drop that some peers have not acknowledged."""
+
+    peers: set[int]
+    expires_ms: int
+
+
+class CredentialSync:
+    """Sends cache drops to each peer until it acknowledges them, and applies those of peers.
+
+    A drop is given up after `[auth] cache_ttl`, when the peer's entry has expired anyway.
+    """
+
+    def __init__(self, topology: Topology) -> None:
+        self._topology = topology
+        self._pending: dict[bytes, _Pending] = {}
+        self._applied: deque[bytes] = deque(maxlen=_BATCH)  # to recognise retransmissions
+        topology.listeners.append(self._register_handlers)
+
+    def _register_handlers(self, cluster: Cluster) -> None:
+        cluster.let_answer(FrameKind.AUTH_DROP, self._on_drop)
+        cluster.let_answer(FrameKind.AUTH_DROP_ACK, self._on_ack)
+
+    def send(self, message: bytes) -> bool:
+        """Send a drop from the control process to all peers; return False for other messages."""
+        if message[:1] != _MESSAGE:
+            return False
+        body, topology = message[1:], self._topology
+        peers = {peer for cluster in topology.clusters.values() for peer in cluster.links}
+        if len(self._pending) >= _MAX_PENDING:
+            del self._pending[next(iter(self._pending))]
+        expires_ms = monotonic_ms() + 1_000 * topology.child.config.auth.cache_ttl
+        self._pending[body] = _Pending(peers, expires_ms)
+        self._transmit(FrameKind.AUTH_DROP, body, peers)
+        return True
+
+    def retransmit(self, now_ms: int) -> None:
+        """Repeat the oldest unacknowledged drops to the peers that are reachable."""
+        sent = 0
+        for body, pending in list(self._pending.items()):
+            if not pending.peers or now_ms >= pending.expires_ms:
+                del self._pending[body]
+            elif sent < _BATCH:
+                sent += self._transmit(FrameKind.AUTH_DROP, body, pending.peers)
+
+    def _transmit(self, kind: FrameKind, body: bytes, peers: set[int]) -> int:
+        """Send a frame to those of `peers` that are reachable, and return their number."""
+        routes = [each for each in ways(self._topology.clusters.values()) if each[1].peer in peers]
+        for cluster, link in routes:
+            cluster.wire.send(link, kind, 0, body)
+        return len(routes)
+
+    def _on_drop(self, link: Link, frame: Frame, _now: int, _wall: int) -> None:
+        if frame.body not in self._applied:
+            apply_drop(self._topology.child, _decode(frame.body))
+            self._applied.append(frame.body)
+        self._transmit(FrameKind.AUTH_DROP_ACK, frame.body, {link.peer})
+
+    def _on_ack(self, link: Link, frame: Frame, _now: int, _wall: int) -> None:
+        if pending := self._pending.get(frame.body):
+            pending.peers.discard(link.peer)
+
+
+def _decode(body: bytes) -> CacheDrop:
+    """Parse the body of an AUTH_DROP frame; raise BadFrame if it is malformed."""
+    try:
+        fields = orjson.loads(body)
+    except orjson.JSONDecodeError:
+        fields = None
+    match fields:
+        case [str(user), str(realm), bool(is_removed), int(issued_ms), *_] if (
+            0 <= issued_ms < 1_000 << 31 and len(user) + len(realm) <= AOR_BYTES
+        ):
+            return CacheDrop(user, realm, is_removed, issued_ms)
+    raise BadFrame("malformed AUTH_DROP frame")
