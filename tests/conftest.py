@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import signal
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.outcome_log import OutcomeLog
 from workers.descriptors import allow_descriptors
 from workers.plain_sources import PlainSources
 
@@ -21,6 +23,8 @@ settings.register_profile(
 settings.load_profile("sipherd")
 allow_descriptors()  # each worker that a test makes has a dozen files
 gc.set_threshold(50_000)  # else a tenth of the time goes into looking at what is still in use
+# pytest-timeout handles SIGALRM. A forked child must die of its own alarm, as it does in production.
+os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGALRM, signal.SIG_DFL))
 if authority := next(Path("/etc/ssl/certs").glob("*.pem"), None):
     os.environ["SSL_CERT_FILE"] = str(authority)  # else each TLS client reads all of them first
 
@@ -32,10 +36,18 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
     parser.addoption(
         "--rewrite", action="store_true", help="take over what the text scenarios printed"
     )
+    parser.addoption(
+        "--outcomes", metavar="PREFIX", help="list tests in PREFIX.failed and PREFIX.skipped"
+    )
 
     # Before options are read: the conftest.py beside a test that is named alone imports modules.
     if "--pure" in pluginmanager.getplugin("pytestconfig").invocation_params.args:
         sys.meta_path.insert(0, PlainSources())
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if prefix := config.getoption("--outcomes"):
+        config.pluginmanager.register(OutcomeLog(prefix))
 
 
 @pytest.fixture(scope="module", autouse=True)

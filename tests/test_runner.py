@@ -1,0 +1,91 @@
+"""./test repeats only server tests, reports repeats and skips, and limits the time of a test."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parent.parent
+FLAKY = """
+import pathlib, pytest
+def test_flaky():
+    marker = pathlib.Path("ran")
+    is_repeat = marker.exists()
+    marker.touch()
+    assert is_repeat
+def test_skipped():
+    pytest.skip("no such program")
+"""
+CONFTEST = """
+from tests.outcome_log import OutcomeLog
+def pytest_addoption(parser):
+    parser.addoption("--outcomes")
+def pytest_configure(config):
+    config.pluginmanager.register(OutcomeLog(config.getoption("--outcomes")))
+"""
+# Stands in for .ci/prepare: nothing is installed, compiled, linted or mounted.
+PREPARE = """
+ROOT=$PWD VENV={venv}
+say() {{ echo "==> $*" >&2; }}
+die() {{ echo "$*" >&2; exit 1; }}
+for name in need_{{packages,sipherd,modules,unpacked}} ruff mypy; do eval "$name() {{ :; }}"; done
+getconf() {{ echo 0; }}
+"""
+
+
+def run_script_on_flaky_test(folder: Path, directory: str) -> subprocess.CompletedProcess[str]:
+    """Run ./test, reduced to the group of one directory, on a test that fails only once."""
+    script = (ROOT / "test").read_text().replace("\\\n", "")
+    script = re.sub(
+        rf"(?m)^    (?:server_)?group (?=\w)(?!\w+ \d+ \S+ {directory}$).*\n", "", script
+    )
+    (folder / "test").write_text(script)
+    (folder / ".ci").mkdir()
+    (folder / ".ci/prepare").write_text(PREPARE.format(venv=sys.prefix))
+    (folder / directory).mkdir(parents=True)
+    (folder / directory / "test_one.py").write_text(FLAKY)
+    (folder / "conftest.py").write_text(CONFTEST)
+    (folder / "pytest.ini").touch()
+    (folder / "tests/__init__.py").touch()
+    shutil.copy(ROOT / "tests/outcome_log.py", folder / "tests")
+    return subprocess.run(["bash", "test"], cwd=folder, capture_output=True, text=True, check=False)
+
+
+def test_server_test_is_repeated_and_listed(tmp_path):
+    done = run_script_on_flaky_test(tmp_path, "tests/storage")
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.stderr.splitlines()[-5:] == [
+        "==> Skipped tests: 1",
+        "    tests/storage/test_one.py::test_skipped (no such program)",
+        "==> Tests that failed and were repeated: 1",
+        "    tests/storage/test_one.py::test_flaky",
+        "==> Passed, but only after the repeats above",
+    ]
+
+
+def test_other_failure_is_final(tmp_path):
+    done = run_script_on_flaky_test(tmp_path, "tests/shm")
+    assert done.returncode == 1
+    assert done.stderr.splitlines()[-2:] == [
+        "==> Tests that failed and were repeated: 0",
+        "failed: pytest -q tests/shm; ",
+    ]
+
+
+def test_time_limit_is_armed(request):
+    is_disabled = request.config.getoption("timeout") == 0
+    assert is_disabled or signal.getitimer(signal.ITIMER_REAL)[0] > 0
+
+
+def test_forked_child_dies_of_its_own_alarm():
+    if (pid := os.fork()) == 0:
+        try:
+            signal.raise_signal(signal.SIGALRM)
+        finally:
+            os._exit(0)
+    assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == -signal.SIGALRM
