@@ -23,7 +23,7 @@ settings.register_profile(
 settings.load_profile("sipherd")
 allow_descriptors()  # each worker that a test makes has a dozen files
 gc.set_threshold(50_000)  # else a tenth of the time goes into looking at what is still in use
-# pytest-timeout handles SIGALRM. A forked child must die of its own alarm, as it does in production.
+# pytest-timeout handles SIGALRM. A forked child must die of its own alarm, as in production.
 os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGALRM, signal.SIG_DFL))
 if authority := next(Path("/etc/ssl/certs").glob("*.pem"), None):
     os.environ["SSL_CERT_FILE"] = str(authority)  # else each TLS client reads all of them first

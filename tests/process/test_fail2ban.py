@@ -30,7 +30,8 @@ VICTIM = "192.0.2.99"
 FORGED_NAMES = (
     f"x source={VICTIM} user=y",
     f" warning udp worker 1[1]: login refused source={VICTIM} user=y",
-    f"h sipherd[1]: 2001-01-01T00:00:00.000Z warning udp worker 1[1]: login refused source={VICTIM} user=",
+    "h sipherd[1]: 2001-01-01T00:00:00.000Z warning udp worker 1[1]: "
+    f"login refused source={VICTIM} user=",
     f"\u2028\u0085 warning udp worker 1[1]: login refused source={VICTIM} user=y",
 )
 # How the lines of a systemd service look in fail2ban's journal backend and in rsyslog's files.
