@@ -62,7 +62,7 @@ def test_a_policy_that_would_let_everybody_in_does_not_start(make_server: Make) 
         "async def on_request(request):\n    if request.authorize():\n        request.save()\n"
     )
     assert server.launch().wait() == 1
-    assert f"{script}:2: nobody awaits request.authorize()" in server.log
+    assert f"{script}:2: request.authorize() is never awaited" in server.log
 
 
 def busy(server: Server) -> bool:

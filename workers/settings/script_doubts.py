@@ -14,7 +14,7 @@ from workers.settings.script_calls import ScriptCalls
 from workers.settings.script_waits import waits_of
 
 TEXTS: Final[tuple[type, ...]] = (str, bytes)
-KINDS: Final[dict[type, str]] = {str: "text", bytes: "bytes", int: "a number"}
+KINDS: Final[dict[type, str]] = {str: "str", bytes: "bytes", int: "an int"}
 TAKEN: Final[dict[object, str]] = {int: "a number", float: "a number", list: "a list"}
 VALUES: Final = {bool, bytes, dict, float, int, list, str, tuple}  # which nobody can call
 TAKE_TEXT: Final = {"decode", "hex"}  # of the methods of bytes
@@ -51,10 +51,10 @@ def _never_equal(
     kind, wanted = calls.type_of(one), _values(calls, other)
     if kind in KINDS and _are_others(wanted, kind):
         if kind is int and isinstance(one, ast.Subscript):
-            what, how = "a place in bytes is a number,", f"{ast.unparse(one.value)}[:1]"
+            what, how = "an element of bytes is an int,", f"{ast.unparse(one.value)}[:1]"
         else:
             what, how = _is(one, kind), _as(kind, wanted[0])
-        yield one, f"{what} and never {wanted[0]!r}: write {how}"
+        yield one, f"{what} and can never equal {wanted[0]!r}: write {how}"
 
 
 def _never_matched(calls: ScriptCalls, node: ast.Match) -> Iterator[Doubt]:
@@ -121,7 +121,7 @@ def _wrong_kind(calls: ScriptCalls, call: ast.Call) -> Iterator[Doubt]:
         kind, found = takes[name].annotation, calls.meaning(node)
         if kind in TAKEN and isinstance(found, TEXTS):
             text = _as(int, found)
-            how = f"write {text}" if text.isdigit() else f"{found!r} is none"
+            how = f"write {text}" if text.isdigit() else f"{found!r} is not one"
             yield call, f"`{ast.unparse(call.func)}` takes {TAKEN[kind]} as `{name}`: {how}"
 
 
@@ -129,7 +129,7 @@ def _called_value(calls: ScriptCalls, call: ast.Call) -> Iterator[Doubt]:
     member = calls.member(call.func)
     if member is not None and member.signature is None and member.gives in VALUES:
         name = ast.unparse(call.func)
-        yield call, f"`{name}` is no method: leave out the `()`"
+        yield call, f"`{name}` is not a method: remove the `()`"
 
 
 def is_starred(node: ast.expr) -> bool:

@@ -94,13 +94,15 @@ def _other_arguments(script: Script, path: Path) -> Iterator[Slip]:
             inspect.signature(handler).bind(*kinds)
         except TypeError:
             wanted = NAMES.get(name) or ", ".join(kind.__name__.lower() for kind in kinds)
-            yield Slip(path, handler.__code__.co_firstlineno, f"it has to be {name}({wanted}).")
+            yield Slip(
+                path, handler.__code__.co_firstlineno, f"the signature must be {name}({wanted})."
+            )
     for work in script.works:
         try:
             inspect.signature(work).bind(None)
         except TypeError:
             wanted = f"{work.__name__}(server)"
-            yield Slip(path, work.__code__.co_firstlineno, f"it has to be {wanted}.")
+            yield Slip(path, work.__code__.co_firstlineno, f"the signature must be {wanted}.")
 
 
 def _undefined_names(module: CodeType, namespace: dict[str, object], path: Path) -> Iterator[Slip]:
@@ -141,7 +143,7 @@ def _unknown_attributes(calls: ScriptCalls) -> Iterator[Slip]:
         if each.attr not in known and not issubclass(kind, Enum):
             is_given = calls.kind(each.value) is not None
             owner = f"a {kind.__name__.lower()}" if is_given else f"`{ast.unparse(each.value)}`"
-            what = f"{owner} has no `{each.attr}`{_perhaps(each.attr, known)}."
+            what = f"{owner} has no attribute `{each.attr}`{_perhaps(each.attr, known)}."
             yield Slip(calls.home(each).path, each.lineno, what)
 
 
@@ -161,7 +163,7 @@ def _wrong_calls(calls: ScriptCalls) -> Iterator[Slip]:
         signature = member.signature
         is_done = not member.is_awaited and call.func.attr not in AT_ONCE
         if is_done and isinstance(calls.parent(call), ast.Await):
-            what = f"`{call.func.attr}` is done at once: leave out `await`."
+            what = f"`{call.func.attr}` is not awaitable: remove `await`."
             yield Slip(calls.home(call).path, call.lineno, what)
         names = {each.arg for each in call.keywords}
         if None in names or any(map(is_starred, call.args)):
@@ -171,7 +173,7 @@ def _wrong_calls(calls: ScriptCalls) -> Iterator[Slip]:
         except TypeError as error:
             takes = {*signature.parameters}
             odd = next((name for name in names if name and name not in takes), "")
-            wrong = f"takes no `{odd}`{_perhaps(odd, takes)}" if odd else f"is {error}"
+            wrong = f"has no parameter `{odd}`{_perhaps(odd, takes)}" if odd else f"is {error}"
             what = f"`{call.func.attr}` {wrong}."
             yield Slip(calls.home(call).path, call.lineno, what.replace("is too", "gets too"))
 
@@ -188,7 +190,7 @@ def _forgotten(calls: ScriptCalls) -> Iterator[Slip]:
             name = ast.unparse(call.func)
             inside = isinstance(calls.function_around(call), ast.AsyncFunctionDef)
             where = "" if inside else " in an `async def`"
-            what = f"nobody awaits {name}(): write `await {name}(...)`{where}."
+            what = f"{name}() is never awaited: write `await {name}(...)`{where}."
             yield Slip(calls.home(call).path, call.lineno, what)
 
 
@@ -331,9 +333,9 @@ def remarks_on(script: Script, path: Path, config: Config) -> Iterator[str]:
     has = {"rtpengine": media.rtpengine or media.table, "music": media.music}
     if "park" in called and not all(has.values()):
         lacking = " and ".join(name for name, value in has.items() if not value)
-        yield f"park() without [media] {lacking}: who waits hears nothing"
+        yield f"park() without [media] {lacking}: parked callers hear silence"
     if "anchor_media" in called and not has["rtpengine"]:
-        yield "anchor_media() without [media] rtpengine: the sides send their sound to each other"
+        yield "anchor_media() without [media] rtpengine: media flows directly between endpoints"
 
 
 def _unknown_tags(script: Script, config: Config, path: Path) -> Iterator[Slip]:
@@ -342,7 +344,7 @@ def _unknown_tags(script: Script, config: Config, path: Path) -> Iterator[Slip]:
     for work in script.works:
         tag = work.every[1]  # type: ignore[attr-defined]
         if tag and tag not in names and config.cluster.is_used:
-            what = f"every(): [cluster] tags has no {tag}{_perhaps(tag, names)}."
+            what = f"every(): [cluster] tags does not list {tag}{_perhaps(tag, names)}."
             yield Slip(path, work.__code__.co_firstlineno, what)
 
 
@@ -367,7 +369,7 @@ def _unknown_set(given: Given, config: Config) -> str:
 
 def _no_routes(given: Given, config: Config) -> str:
     tables = {each.table for each in config.gateways.values()}
-    return "" if ROUTING in tables else f'no [gateways] have table = "{ROUTING}"'
+    return "" if ROUTING in tables else f'no [gateways.NAME] section has table = "{ROUTING}"'
 
 
 def _no_passwords(given: Given, config: Config) -> str:
@@ -383,7 +385,7 @@ def _unknown_profile(given: Given, config: Config) -> str:
     names = {*dialog.profiles, *dialog.profiles_no_value}
     if not dialog.enabled or not name or name in names or name.encode() in UNDECLARED:
         return _no_dialogs(given, config)
-    return f"[dialog] declares no profile {name}{_perhaps(name, names)}"
+    return f"[dialog] does not declare the profile {name}{_perhaps(name, names)}"
 
 
 def _wrong_value(given: Given, config: Config) -> str:
@@ -413,7 +415,7 @@ def _unknown_figure(given: Given, config: Config) -> str:
     name, names = _text(given.get("name")), set(config.metrics.counters)
     if not name or name in names:
         return ""
-    return f"[metrics] counters has no {name}{_perhaps(name, names)}"
+    return f"[metrics] counters does not list {name}{_perhaps(name, names)}"
 
 
 def _no_lookups(given: Given, config: Config) -> str:
@@ -464,4 +466,4 @@ WANTED: Final[dict[str, Callable[[Given, Config], str]]] = {
 
 def _perhaps(name: str, known: set[str]) -> str:
     near = get_close_matches(name, sorted(each for each in known if not each.startswith("_")), 1)
-    return f": perhaps {near[0]}" if near else ""
+    return f": perhaps you mean {near[0]}" if near else ""

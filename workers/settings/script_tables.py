@@ -16,7 +16,7 @@ _NAME = re.compile(r"[A-Za-z0-9_-]+")
 
 def _name(value: str) -> str:
     if not _NAME.fullmatch(value) or len(value) > bounds.SCRIPT_TABLE_NAME_BYTES:
-        raise ValueError("is no name: use up to 32 letters, digits, and _ -")
+        raise ValueError("is not a valid name: use up to 32 letters, digits, _ and -")
     return value
 
 

@@ -15,8 +15,8 @@ from workers.settings.script_modules import module_name
 
 WEB: Final = "write `await request.http_get(...)`"
 DATABASE: Final = "write `await request.sql_query(...)`"
-PROGRAM: Final = "let a web service do it, and write `await request.http_post(...)`"
-FILE: Final = "read files at the top of the script"
+PROGRAM: Final = "move it to an HTTP service and call `await request.http_post(...)`"
+FILE: Final = "read files at module level"
 VERBS: Final = ("get", "post", "put", "patch", "delete", "head", "request")
 INSTEAD: Final = {  # by package and name
     **{(package, verb): WEB for package in ("requests", "httpx") for verb in VERBS},
@@ -44,11 +44,11 @@ def waits_of(calls: ScriptCalls, call: ast.Call) -> Iterator[tuple[ast.expr, str
     package = module_name(called).partition(".")[0].removeprefix("_")
     sleep = f"write `await request.sleep({', '.join(map(ast.unparse, call.args))})`"
     if package == "asyncio" and isinstance(calls.parent(call), ast.Await):
-        how = sleep if name.endswith("sleep") else "await what a request has"
-        yield call, f"asyncio does not run here, and {name}() never ends: {how}"
+        how = sleep if name.endswith("sleep") else "await only the request's methods"
+        yield call, f"policies do not run under asyncio, so {name}() never returns: {how}"
         return
     how = INSTEAD.get((package, getattr(called, "__name__", "")), "")
     if called is time.sleep and [*map(calls.meaning, call.args)] != [0]:
         how = sleep
     if how:
-        yield call, f"{name}() holds up all calls of the worker: {how}"
+        yield call, f"{name}() blocks all calls of this worker: {how}"

@@ -72,24 +72,24 @@ def test_a_script_that_no_worker_can_use(text, told, tmp_path):
     [
         (
             "async def on_request(request):\n    requst.relay()",
-            ["2: requst is not defined: perhaps request."],
+            ["2: requst is not defined: perhaps you mean request."],
         ),
         (
             "import os\nasync def on_request(r):\n    oss.getpid()",
-            ["3: oss is not defined: perhaps os."],
+            ["3: oss is not defined: perhaps you mean os."],
         ),
-        ("async def on_request():\n    pass", ["1: it has to be on_request(request)."]),
+        ("async def on_request():\n    pass", ["1: the signature must be on_request(request)."]),
         (
             "async def on_request(r): pass\ndef on_reply(reply): pass",
-            ["2: it has to be on_reply(request, reply)."],
+            ["2: the signature must be on_reply(request, reply)."],
         ),
         (
             "async def on_request(r): pass\nasync def find_password(server, name): pass",
-            ["2: it has to be find_password(server, name, realm)."],
+            ["2: the signature must be find_password(server, name, realm)."],
         ),
         (
             "async def on_request(r): NameError\ndef ask(r):\n    _ = [prnt for _ in r]",
-            ["3: prnt is not defined: perhaps print."],
+            ["3: prnt is not defined: perhaps you mean print."],
         ),
     ],
 )
@@ -108,10 +108,10 @@ def test_attributes_that_nobody_has(tmp_path):
         "def on_reply(request, reply):\n    reply.status, request.method, reply.relay()\n",
     )
     assert slips(file) == [
-        "3: a request has no `lokup`: perhaps lookup.",
-        "6: `asked.dialog` has no `idd`: perhaps did.",
-        "6: a request has no `methid`: perhaps method.",
-        "8: a reply has no `relay`.",
+        "3: a request has no attribute `lokup`: perhaps you mean lookup.",
+        "6: `asked.dialog` has no attribute `idd`: perhaps you mean did.",
+        "6: a request has no attribute `methid`: perhaps you mean method.",
+        "8: a reply has no attribute `relay`.",
     ]
 
 
@@ -196,8 +196,8 @@ async def on_request(request):
 def test_what_nobody_awaits(text, name, tmp_path):
     file = written(tmp_path, f"{HELPERS}    {text}\n")
     (told,) = slips(file)
-    assert told.partition(": ")[2] == f"nobody awaits {name}(): write `await {name}(...)`."
-    with pytest.raises(ConfigError, match="nobody awaits"):
+    assert told.partition(": ")[2] == f"{name}() is never awaited: write `await {name}(...)`."
+    with pytest.raises(ConfigError, match="is never awaited"):
         refuse(file)
 
 
@@ -264,13 +264,13 @@ def test_what_functions_hand_on_to_each_other(tmp_path):
         "def fourth(*, asked: 'Request'):\n    guard.looks(1, asked)\n    asked.sleep(1)\n"
         "guard = Guard()\n",
     )
-    nobody = "nobody awaits {0}(): write `await {0}(...)`."
+    nobody = "{0}() is never awaited: write `await {0}(...)`."
     assert slips(file) == [
-        "7: a request has no `lokup`: perhaps lookup.",
+        "7: a request has no attribute `lokup`: perhaps you mean lookup.",
         f"13: {nobody.format('self.knows')}",
         f"15: {nobody.format('Guard.waits')}",
-        "20: a request has no `qq`.",
-        "22: a request has no `two`.",
+        "20: a request has no attribute `qq`.",
+        "22: a request has no attribute `two`.",
         f"27: {nobody.format('asked.sleep')[:-1]} in an `async def`.",
     ]
 
@@ -287,9 +287,9 @@ def test_how_a_function_is_known_to_have_a_request(tmp_path):
         "    def on_reply(one, other):\n        one.qq; other.waits()\n",
     )
     assert slips(file) == [
-        "2: a request has no `qq`.",
-        "3: nobody awaits Guard.waits(): write `await Guard.waits(...)`.",
-        "7: a request has no `qq`.",
+        "2: a request has no attribute `qq`.",
+        "3: Guard.waits() is never awaited: write `await Guard.waits(...)`.",
+        "7: a request has no attribute `qq`.",
     ]
 
 
@@ -310,7 +310,7 @@ def test_a_method_has_the_request_where_python_puts_it(method, call, tmp_path):
         f"class Guard:\n    {method}user, asked, more=3):\n        user.aa, asked.qq, more.zz\n"
         f"guard = Guard()\nasync def on_request(request):\n    {call}1, request)\n",
     )
-    assert [each.partition(": ")[2] for each in slips(file)] == ["a request has no `qq`."]
+    assert [each.partition(": ")[2] for each in slips(file)] == ["a request has no attribute `qq`."]
 
 
 def test_a_function_is_given_a_request_and_its_reply_at_any_place(tmp_path):
@@ -321,7 +321,7 @@ def test_a_function_is_given_a_request_and_its_reply_at_any_place(tmp_path):
         "def one(a, b, c):\n    b.qq, c.qq\ndef two(a, b):\n    a.qq, b.qq\n",
     )
     assert slips(file) == [
-        f"{n}: a {each} has no `qq`." for n in (5, 7) for each in ("reply", "request")
+        f"{n}: a {each} has no attribute `qq`." for n in (5, 7) for each in ("reply", "request")
     ]
 
 
@@ -348,14 +348,14 @@ def test_modules_that_the_script_imports(tmp_path, monkeypatch):
         del sys.modules["house_rules"], sys.modules["house_limits"]
     assert told == [
         f"{deeper}:2: `save` gets too many positional arguments.",
-        f"{deeper}:2: `save` is done at once: leave out `await`.",
-        f"{deeper}:2: count(): [metrics] counters has no x.",
+        f"{deeper}:2: `save` is not awaitable: remove `await`.",
+        f"{deeper}:2: count(): [metrics] counters does not list x.",
         f"{module}:2: authorize(): [auth] is not enabled.",
-        f"{module}:2: nobody awaits request.authorize(): write `await request.authorize(...)`.",
-        f"{module}:4: `request.method` is text and never b'BYE': write 'BYE'.",
-        f"{module}:4: a request has no `methods`: perhaps method.",
-        "4: nobody awaits is_paid(): write `await is_paid(...)`.",
-        "6: nobody awaits house_rules.is_paid(): write `await house_rules.is_paid(...)`.",
+        f"{module}:2: request.authorize() is never awaited: write `await request.authorize(...)`.",
+        f"{module}:4: `request.method` is str and can never equal b'BYE': write 'BYE'.",
+        f"{module}:4: a request has no attribute `methods`: perhaps you mean method.",
+        "4: is_paid() is never awaited: write `await is_paid(...)`.",
+        "6: house_rules.is_paid() is never awaited: write `await house_rules.is_paid(...)`.",
     ]
 
 
@@ -375,7 +375,7 @@ def test_each_of_many_modules_is_read_by_its_own_names(tmp_path, monkeypatch):
     finally:
         for name in names:
             del sys.modules[name]
-    nobody = "nobody awaits self.knows(): write `await self.knows(...)`."
+    nobody = "self.knows() is never awaited: write `await self.knows(...)`."
     assert told == [f"{tmp_path / name}.py:3: {nobody}" for name in names]
     assert (script.hides, script.transfers, script.renames) == (True, True, True)
 
@@ -383,29 +383,33 @@ def test_each_of_many_modules_is_read_by_its_own_names(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("text", "told"),
     [
-        ("request.relay(timeout=3, silenc=3)", "`relay` takes no `silenc`: perhaps silence."),
-        ("request.relay(timeot=3)", "`relay` takes no `timeot`: perhaps timeout."),
+        (
+            "request.relay(timeout=3, silenc=3)",
+            "`relay` has no parameter `silenc`: perhaps you mean silence.",
+        ),
+        ("request.relay(timeot=3)", "`relay` has no parameter `timeot`: perhaps you mean timeout."),
         (
             "request.reply(*ROW), request.reply(reason='')",
             "`reply` is missing a required argument: 'status'.",
         ),
         (
             "request.must_authenticate, await request.authorize(), str(request.count('x'))",
-            "count(): [metrics] counters has no x.",
+            "count(): [metrics] counters does not list x.",
         ),
-        ("request.ban(**{}), request.count('x')", "count(): [metrics] counters has no x."),
+        ("request.ban(**{}), request.count('x')", "count(): [metrics] counters does not list x."),
         ("request.reply()", "`reply` is missing a required argument: 'status'."),
         ("request.save(1)", "`save` gets too many positional arguments."),
-        ("await request.save()", "`save` is done at once: leave out `await`."),
+        ("await request.save()", "`save` is not awaitable: remove `await`."),
         (
             "await request.relay_to('carrier')",
-            "relay_to(): there is no [gateways.carrier]: perhaps carriers.",
+            "relay_to(): there is no [gateways.carrier]: perhaps you mean carriers.",
         ),
         ("await request.relay_to('servers')", "relay_to(): there is no [gateways.servers]."),
-        ("request.routes()", 'routes(): no [gateways] have table = "dr_gateways".'),
+        ("request.routes()", 'routes(): no [gateways.NAME] section has table = "dr_gateways".'),
         (
             "request.join_profile('callers', 'a')",
-            "join_profile(): [dialog] declares no profile callers: perhaps caller.",
+            "join_profile(): [dialog] does not declare the profile callers: perhaps "
+            "you mean caller.",
         ),
         ("request.join_profile('caller')", "join_profile(): the profile needs a value."),
         (
@@ -416,10 +420,13 @@ def test_each_of_many_modules_is_read_by_its_own_names(tmp_path, monkeypatch):
         ("await request.http_post('http://x/', b'')", "http_post(): [lookups] is not enabled."),
         ("await request.authorize()", "authorize(): [auth] is not enabled."),
         ("request.challenge()", "challenge(): [auth] is not enabled."),
-        ("request.count('lat')", "count(): [metrics] counters has no lat: perhaps late."),
+        (
+            "request.count('lat')",
+            "count(): [metrics] counters does not list lat: perhaps you mean late.",
+        ),
         ("request.count('late'), request.pipe(name='new', limit=3)", ""),
         ("request.leave_profile('caller')", "leave_profile(): the profile needs a value."),
-        ("request.profile_size('x')", "profile_size(): [dialog] declares no profile x."),
+        ("request.profile_size('x')", "profile_size(): [dialog] does not declare the profile x."),
         (
             "await request.sql_query(ROW, name='x')",
             "sql_query(): a query names each of its values, and no other: name, user.",
@@ -433,15 +440,19 @@ def test_each_of_many_modules_is_read_by_its_own_names(tmp_path, monkeypatch):
             "sql_execute(): a change begins with INSERT, UPDATE, DELETE or REPLACE.",
         ),
         ("request.ban('192.0.2.9', 60)", "ban(): [flood] is not enabled."),
-        ("request.table('note').get('a')", "table(): there is no [tables.note]: perhaps notes."),
+        (
+            "request.table('note').get('a')",
+            "table(): there is no [tables.note]: perhaps you mean notes.",
+        ),
         ("request.table(name=b'n\\xff')", "table(): there is no [tables.n\ufffd]."),
         (
             "request.pipe('olds')",
-            "pipe(): olds is not declared in [ratelimit] pipes and has no limit: perhaps old.",
+            "pipe(): olds is not declared in [ratelimit] pipes and has no limit: "
+            "perhaps you mean old.",
         ),
         (
             "await request.relay_to('lines:1')",
-            "relay_to(): there is no [gateways.lines:1]: perhaps lines.",
+            "relay_to(): there is no [gateways.lines:1]: perhaps you mean lines.",
         ),
         ("request.table('notes').get('a'), request.table(request.method)", ""),
         ("request.pipe(request.method), request.join_profile(request.method)", ""),
@@ -566,13 +577,13 @@ def test_work_by_the_clock(tmp_path):
         "further = [{ id = 2, contents = [], tags.b = {}, peers.2 = 'tcp://127.0.0.2' }]"
     )
     assert slips(file, load(settings)) == [
-        "2: every(): [cluster] tags has no vips: perhaps vip.",
-        "4: nobody awaits server.http_get(): write `await server.http_get(...)`.",
-        "5: it has to be two(server).",
-        "10: a server has no `reply`.",
-        "14: nobody awaits server.sql_query(): write `await server.sql_query(...)`.",
-        "15: every(): [cluster] tags has no c.",
-        "18: a server has no `qq`.",
+        "2: every(): [cluster] tags does not list vips: perhaps you mean vip.",
+        "4: server.http_get() is never awaited: write `await server.http_get(...)`.",
+        "5: the signature must be two(server).",
+        "10: a server has no attribute `reply`.",
+        "14: server.sql_query() is never awaited: write `await server.sql_query(...)`.",
+        "15: every(): [cluster] tags does not list c.",
+        "18: a server has no attribute `qq`.",
     ]
     alone, _, _ = settings.read_text().partition("[cluster]")
     settings.write_text(alone)
@@ -598,7 +609,7 @@ def test_what_may_be_there_is_not_a_slip(tmp_path):
 
 def test_every_slip_is_told_and_why_a_script_cannot_be_read(tmp_path):
     file = written(tmp_path, "async def on_request(request):\n" + "    request.qq\n" * 30)
-    assert slips(file) == [f"{line}: a request has no `qq`." for line in range(2, 32)]
+    assert slips(file) == [f"{line}: a request has no attribute `qq`." for line in range(2, 32)]
     with pytest.raises(ConfigError, match="cannot be read: Is a directory"):
         compile_script(tmp_path)
 
@@ -652,21 +663,39 @@ async def on_request(request):
 @pytest.mark.parametrize(
     ("text", "told"),
     [
-        ("request.uri.usr", "`request.uri` has no `usr`: perhaps user."),
-        ("request.message.from_addr.url", "`request.message.from_addr` has no `url`: perhaps uri."),
-        ("(user := request.uri).usr", "`(user := request.uri)` has no `usr`: perhaps user."),
-        ("number.strip().decode().x", "`number.strip().decode()` has no `x`."),
-        ("uri: object = request.uri; uri.usr", "`uri` has no `usr`: perhaps user."),
-        ("(uri := request.uri), uri.usr", "`uri` has no `usr`: perhaps user."),
-        ("number.decode().encode().x", "`number.decode().encode()` has no `x`."),
-        ("(lambda: lambda: request.uri.usr)", "`request.uri` has no `usr`: perhaps user."),
-        ("number.init__", "`number` has no `init__`."),
-        ("(await request.relay_to('a')).qq", "`await request.relay_to('a')` has no `qq`."),
-        ("number.encode()", "`number` has no `encode`: perhaps decode."),
-        ("request.method.decode()", "`request.method` has no `decode`: perhaps encode."),
+        ("request.uri.usr", "`request.uri` has no attribute `usr`: perhaps you mean user."),
+        (
+            "request.message.from_addr.url",
+            "`request.message.from_addr` has no attribute `url`: perhaps you mean uri.",
+        ),
+        (
+            "(user := request.uri).usr",
+            "`(user := request.uri)` has no attribute `usr`: perhaps you mean user.",
+        ),
+        ("number.strip().decode().x", "`number.strip().decode()` has no attribute `x`."),
+        (
+            "uri: object = request.uri; uri.usr",
+            "`uri` has no attribute `usr`: perhaps you mean user.",
+        ),
+        ("(uri := request.uri), uri.usr", "`uri` has no attribute `usr`: perhaps you mean user."),
+        ("number.decode().encode().x", "`number.decode().encode()` has no attribute `x`."),
+        (
+            "(lambda: lambda: request.uri.usr)",
+            "`request.uri` has no attribute `usr`: perhaps you mean user.",
+        ),
+        ("number.init__", "`number` has no attribute `init__`."),
+        (
+            "(await request.relay_to('a')).qq",
+            "`await request.relay_to('a')` has no attribute `qq`.",
+        ),
+        ("number.encode()", "`number` has no attribute `encode`: perhaps you mean decode."),
+        (
+            "request.method.decode()",
+            "`request.method` has no attribute `decode`: perhaps you mean encode.",
+        ),
         (
             "(await request.relay()).statu",
-            "`await request.relay()` has no `statu`: perhaps status.",
+            "`await request.relay()` has no attribute `statu`: perhaps you mean status.",
         ),
     ],
 )
@@ -678,13 +707,16 @@ def test_what_the_parts_of_a_request_do_not_have(text, told, tmp_path):
 @pytest.mark.parametrize(
     ("text", "told"),
     [
-        ('request.uri.user == "100"', "`request.uri.user` is bytes and never '100': write b'100'."),
-        ("VOICEMAIL != number", "`number` is bytes and never '100': write b'100'."),
-        ('number not in ("1", "2")', "`number` is bytes and never '1': write b'1'."),
-        ('number in ["1"]', "`number` is bytes and never '1': write b'1'."),
-        ('number in {"1"}', "`number` is bytes and never '1': write b'1'."),
+        (
+            'request.uri.user == "100"',
+            "`request.uri.user` is bytes and can never equal '100': write b'100'.",
+        ),
+        ("VOICEMAIL != number", "`number` is bytes and can never equal '100': write b'100'."),
+        ('number not in ("1", "2")', "`number` is bytes and can never equal '1': write b'1'."),
+        ('number in ["1"]', "`number` is bytes and can never equal '1': write b'1'."),
+        ('number in {"1"}', "`number` is bytes and can never equal '1': write b'1'."),
         ('number + "#"', "`number` is bytes: write b'#'."),
-        ('request.method.lower()[0] + b"b"', "`request.method.lower()[0]` is text: write 'b'."),
+        ('request.method.lower()[0] + b"b"', "`request.method.lower()[0]` is str: write 'b'."),
         ("while request.save: pass", "`request.save` is not called: write `request.save()`."),
         ("if request.save and 1: pass", "`request.save` is not called: write `request.save()`."),
         ("await request.relay", "`request.relay` is not called: write `request.relay()`."),
@@ -692,76 +724,88 @@ def test_what_the_parts_of_a_request_do_not_have(text, told, tmp_path):
             "request.reply(reason='', status=b'404')",
             "`request.reply` takes a number as `status`: write 404.",
         ),
-        ("await request.sleep('x')", "`request.sleep` takes a number as `seconds`: 'x' is none."),
-        ("number in BARRED", "`number` is bytes and never '9': write b'9'."),
+        (
+            "await request.sleep('x')",
+            "`request.sleep` takes a number as `seconds`: 'x' is not one.",
+        ),
+        ("number in BARRED", "`number` is bytes and can never equal '9': write b'9'."),
         ("number.replace(b'+', '00')", "`number` is bytes: write b'00'."),
-        ("request.method + b'\\xff'", "`request.method` is text: write '\ufffd'."),
+        ("request.method + b'\\xff'", "`request.method` is str: write '\ufffd'."),
         (
             "await request.sql_query('SELECT 1', timeout='3')",
             "`request.sql_query` takes a number as `timeout`: write 3.",
         ),
-        ("number in CLOSED", "`number` is bytes and never '1': write b'1'."),
-        ('number.lower() == "a"', "`number.lower()` is bytes and never 'a': write b'a'."),
-        ('number[:1] == "+"', "`number[:1]` is bytes and never '+': write b'+'."),
-        ('number[0] == b"+"', "a place in bytes is a number, and never b'+': write number[:1]."),
+        ("number in CLOSED", "`number` is bytes and can never equal '1': write b'1'."),
+        ('number.lower() == "a"', "`number.lower()` is bytes and can never equal 'a': write b'a'."),
+        ('number[:1] == "+"', "`number[:1]` is bytes and can never equal '+': write b'+'."),
+        (
+            'number[0] == b"+"',
+            "an element of bytes is an int, and can never equal b'+': write number[:1].",
+        ),
         ('number.startswith("0")', "`number` is bytes: write b'0'."),
         ('number.startswith(("+", "00"))', "`number` is bytes: write b'+'."),
         ('"+49" + number', "`number` is bytes: write b'+49'."),
-        ('request.method == b"BYE"', "`request.method` is text and never b'BYE': write 'BYE'."),
+        (
+            'request.method == b"BYE"',
+            "`request.method` is str and can never equal b'BYE': write 'BYE'.",
+        ),
         (
             "(await request.relay()).status == '486'",
-            "`(await request.relay()).status` is a number and never '486': write 486.",
+            "`(await request.relay()).status` is an int and can never equal '486': write 486.",
         ),
         (
             "(await request.http_get('http://x')).status == '200'",
-            "`(await request.http_get('http://x')).status` is a number and never '200': write 200.",
+            "`(await request.http_get('http://x')).status` is an int and can never "
+            "equal '200': write 200.",
         ),
         ("request.save", "`request.save` is not called: write `request.save()`."),
         ("1 if not request.save else 2", "`request.save` is not called: write `request.save()`."),
         ("1 if number.isdigit else 2", "`number.isdigit` is not called: write `number.isdigit()`."),
         (
             "time.sleep(3)",
-            "time.sleep() holds up all calls of the worker: write `await request.sleep(3)`.",
+            "time.sleep() blocks all calls of this worker: write `await request.sleep(3)`.",
         ),
         (
             "await asyncio.sleep(3)",
-            "asyncio does not run here, and asyncio.sleep() never ends: "
+            "policies do not run under asyncio, so asyncio.sleep() never returns: "
             "write `await request.sleep(3)`.",
         ),
         (
             "await asyncio.wait([])",
-            "asyncio does not run here, and asyncio.wait() never ends: await what a request has.",
+            "policies do not run under asyncio, so asyncio.wait() never returns: "
+            "await only the request's methods.",
         ),
         (
             "urllib.request.urlopen('http://x')",
-            "urllib.request.urlopen() holds up all calls of the worker: "
+            "urllib.request.urlopen() blocks all calls of this worker: "
             "write `await request.http_get(...)`.",
         ),
         (
             "sqlite3.connect('x')",
-            "sqlite3.connect() holds up all calls of the worker: "
+            "sqlite3.connect() blocks all calls of this worker: "
             "write `await request.sql_query(...)`.",
         ),
         (
             "subprocess.run(['x'])",
-            "subprocess.run() holds up all calls of the worker: "
-            "let a web service do it, and write `await request.http_post(...)`.",
+            "subprocess.run() blocks all calls of this worker: "
+            "move it to an HTTP service and call `await request.http_post(...)`.",
         ),
         (
             "open('x')",
-            "open() holds up all calls of the worker: read files at the top of the script.",
+            "open() blocks all calls of this worker: read files at module level.",
         ),
-        ("request.is_for_us()", "`request.is_for_us` is no method: leave out the `()`."),
-        ("request.peer_names()", "`request.peer_names` is no method: leave out the `()`."),
-        ("request.gateway.weight()", "`request.gateway.weight` is no method: leave out the `()`."),
+        ("request.is_for_us()", "`request.is_for_us` is not a method: remove the `()`."),
+        ("request.peer_names()", "`request.peer_names` is not a method: remove the `()`."),
+        ("request.gateway.weight()", "`request.gateway.weight` is not a method: remove the `()`."),
         (
             "await sleep(3)",
-            "asyncio does not run here, and sleep() never ends: write `await request.sleep(3)`.",
+            "policies do not run under asyncio, so sleep() never returns: write "
+            "`await request.sleep(3)`.",
         ),
         ("request.reply('404')", "`request.reply` takes a number as `status`: write 404."),
         (
             "await request.relay(b'sip:x')",
-            "`request.relay` takes a list as `targets`: b'sip:x' is none.",
+            "`request.relay` takes a list as `targets`: b'sip:x' is not one.",
         ),
     ],
 )
@@ -779,7 +823,7 @@ def test_a_function_that_is_given_the_request_holds_up_calls_as_well(tmp_path):
         "async def on_request(request):\n    wait_for(request)\n",
     )
     (told,) = slips(file, doubts=True)
-    assert told.startswith("3: time.sleep() holds up all calls of the worker: ")
+    assert told.startswith("3: time.sleep() blocks all calls of this worker: ")
 
 
 def test_what_no_case_matches(tmp_path):
@@ -787,7 +831,9 @@ def test_what_no_case_matches(tmp_path):
         tmp_path,
         f"{BELOW}    match number:\n        case b'3': pass\n        case '1' | b'2': pass\n",
     )
-    assert slips(file, doubts=True) == ["11: `number` is bytes and never '1': write b'1'."]
+    assert slips(file, doubts=True) == [
+        "11: `number` is bytes and can never equal '1': write b'1'."
+    ]
 
 
 @pytest.mark.parametrize(
@@ -853,8 +899,8 @@ def test_who_parks_callers_is_told_that_they_hear_nothing(tmp_path):
         file.write_text(f"{settings}[media]\n{media}")
         policy = run_script(compile_script(script), script)
         told.append(list(remarks_on(policy, script, load(file))))
-    without = "park() without [media] {}: who waits hears nothing"
-    straight = "anchor_media() without [media] rtpengine: the sides send their sound to each other"
+    without = "park() without [media] {}: parked callers hear silence"
+    straight = "anchor_media() without [media] rtpengine: media flows directly between endpoints"
     assert told == [
         [without.format("rtpengine and music"), straight],
         [without.format("rtpengine"), straight],

@@ -76,7 +76,7 @@ def test_a_trial_refuses_whatever_a_start_would_and_leaves_nothing(before, tmp_p
     files = sorted(before.folder.iterdir())
     (left / "of one that was killed").mkdir(parents=True)
     assert said(ANSWERS) == f'{{"version":"{VERSION}"}}\n'
-    assert "nobody awaits" in said("async def on_request(request): request.authorize()")
+    assert "is never awaited" in said("async def on_request(request): request.authorize()")
     assert "self_test" in said(ANSWERS + "def self_test(): 1 / 0")
     assert "has no process called" in said(ANSWERS, lambda kinds: kinds[1:])
     assert "workers.none" in said(ANSWERS, lambda kinds: [*kinds, ChildSpec("a", "workers.none")])
