@@ -23,5 +23,5 @@ pytestmark = [
 def test_both_do_the_same(names, tmp_path, capsys):
     status = run(SCRIPT, tmp_path, list(names), "kamailio")
     said = capsys.readouterr().out
-    assert "same     a call: bob < INVITE sip:bob@10.77.0.2:5060" in said
+    assert "same     first call: bob < INVITE sip:bob@10.77.0.2:5060" in said
     assert status == 0, said

@@ -40,12 +40,16 @@ from workers.convert.words import CALLS, COMFORT
 def assign(scope: Scope, statement: Assign) -> None:
     """`$x = value`."""
     if not isinstance(statement.target, Variable):
-        scope.effect(scope.missing(text_of(statement.target), "a value for what is no variable"))
+        scope.effect(
+            scope.missing(
+                text_of(statement.target), "the target of the assignment is not a variable"
+            )
+        )
         return
     named = parts(statement.target.text)
     if _has_other_name(scope, named):
         what = f"{statement.target.text} = {text_of(statement.value)}"
-        scope.effect(scope.missing(what, "a name that another variable says"))
+        scope.effect(scope.missing(what, "variable names computed at run time are not supported"))
         return
     rc = scope.rc if text_of(statement.value) in ("$rc", "$retcode") else None
     if named.base in OWN and rc and (rc == UNFOUND or re.fullmatch(r"-?\d+", rc.text)):
@@ -76,7 +80,7 @@ def assign(scope: Scope, statement: Assign) -> None:
         give(scope, statement.target.text, code)
     else:
         what = f"{statement.target.text} = {text_of(value)}"
-        scope.effect(scope.missing(what, "nothing takes this value"))
+        scope.effect(scope.missing(what, "this variable cannot be assigned in sipherd"))
 
 
 def _keep_result(scope: Scope, name: str, result: Code) -> None:
@@ -122,7 +126,7 @@ def give(scope: Scope, target: str, code: Code) -> None:
     elif named.base in _ASSIGNERS:
         _ASSIGNERS[named.base](scope, named, code)
     else:
-        scope.effect(scope.missing(target, "nothing takes this value"))
+        scope.effect(scope.missing(target, "this variable cannot be assigned in sipherd"))
 
 
 def found_by(scope: Scope, question: str, given: dict[str, Code]) -> Code:
@@ -146,7 +150,7 @@ def give_if(scope: Scope, test: str, given: dict[str, Code]) -> None:
 def _of_unset(scope: Scope, named: Named, source: Named, code: Code) -> Code:
     """The value of another variable, which may have none."""
     if source.changes[-1:] == ("s.int",) and KAMAILIO not in scope.constants:
-        scope.remark("without a value there this is no number, and here 0", CALLS)
+        scope.remark("an unset value is NULL in the original, but 0 here", CALLS)
     if source.base not in OWN or source.changes:
         return code
     target, origin = name_in(scope, named), name_in(scope, source)
@@ -309,7 +313,7 @@ def _timeout(scope: Scope, named: Named, code: Code) -> None:
     number = as_int(code).text
     if number.isdigit():
         number = f"{int(number) / (1000 if int(number) >= 1000 else 1):g}"
-    scope.remark(f"request.relay(timeout={number}) after this", CALLS)
+    scope.remark(f"request.relay(timeout={number}) must be used for later relays", CALLS)
 
 
 def limit(scope: Scope, named: Named, code: Code) -> None:
@@ -344,7 +348,7 @@ def _nothing(scope: Scope, named: Named, code: Code) -> None:
 
 
 def _socket(scope: Scope, named: Named, code: Code) -> None:
-    scope.remark("a listener for this call: the one that leads to the receiver is taken", COMFORT)
+    scope.remark("the send socket is ignored: sipherd picks it by destination", COMFORT)
 
 
 _Assigner = Callable[[Scope, Named, Code], None]

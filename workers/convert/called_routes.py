@@ -86,7 +86,7 @@ def branch_routes(scope: Scope) -> None:
         made, scope.nodes = scope.nodes, outer
         if set(lines_in(made)) == {ANCHOR}:  # which concerns new calls alone
             if NEW_CALL in keys and any(not fact.branch for fact in coming[NEW_CALL]):
-                scope.remark(f"calls without branch_route[{name}] are anchored too", CALLS)
+                scope.remark(f"media is anchored even without branch_route[{name}]", CALLS)
             scope.nodes += [each for each in made if ANCHOR not in lines_in(scope.nodes)]
             continue
         if any(fact.branch != name for key in keys for fact in coming[key]):
@@ -101,9 +101,9 @@ def _move_branches(scope: Scope, name: str, keys: set[Key]) -> None:
     others = scope.path.only(lambda each: each not in keys)
     scope.path = scope.path.only(lambda each: each in keys)
     if "targets" in scope.path.where:
-        scope.remark(f"{key} changes where a request goes: here once for all branches", CALLS)
+        scope.remark(f"{key} changes the destination: runs once, not per branch", CALLS)
     if key in scope.function.inlined or not _in_place(scope, key, "branch_route", name):
-        scope.effect(scope.missing(key, "it changes where a branch goes, and may end before that"))
+        scope.effect(scope.missing(key, "it changes a branch's destination but may exit first"))
     scope.path = scope.path.joined(others)
     if others:
         scope.function.assigned = assigned

@@ -128,7 +128,7 @@ def _called(scope: Scope, call: Call) -> Code:
     if call.name == "async" and call.arguments and isinstance(call.arguments[0], Call):
         return _asked_later(scope, call)
     if word is None:
-        return scope.missing(text_of(call), "an unknown function", SAFETY)
+        return scope.missing(text_of(call), "unknown function", SAFETY)
     if word.how == "done":
         return TRUE
     if word.how == "never":
@@ -142,7 +142,7 @@ def _called(scope: Scope, call: Call) -> Code:
         scope.remark(f"{text_of(call)}: {word.ours}", word.cost)
         return TRUE
     if scope.function.context == REPLY and "await " in word.ours:
-        return scope.missing(text_of(call), "nothing can wait while an answer goes by", CALLS)
+        return scope.missing(text_of(call), "on_reply cannot wait for async operations", CALLS)
     if word.how == "own":
         return _OWN[call.name](scope, call)
     given = [argument(scope, each).text for each in call.arguments]
@@ -157,7 +157,7 @@ def _called(scope: Scope, call: Call) -> Code:
 def reply(scope: Scope, call: Call) -> Code:
     """`sl_send_reply(404, "Not here")`."""
     if scope.function.context == REPLY:
-        return scope.missing(text_of(call), "an answer while another goes by", CALLS)
+        return scope.missing(text_of(call), "on_reply cannot send a response of its own", CALLS)
     if scope.path.acted == {True} and not scope.path.may_have_failed:
         return TRUE  # authorize() or a gateway has refused already
     if not call.arguments:
@@ -167,7 +167,7 @@ def reply(scope: Scope, call: Call) -> Code:
         body = f", body={as_text_argument(as_bytes(argument(scope, call.arguments[2])))}"
     code = argument(scope, call.arguments[0])
     if not (constant(code) or "0").strip().isdigit():
-        return scope.missing(text_of(call), "which status?", CALLS)
+        return scope.missing(text_of(call), "the status code is missing or not understood", CALLS)
     status = as_int(code).text
     if status == "100":
         return TRUE  # the core says so itself
@@ -207,7 +207,7 @@ _PHRASES: Final = {"200": "ok", "404": "not found", "403": "forbidden", "486": "
 def append_to_reply(scope: Scope, call: Call) -> Code:
     """`append_to_reply("Retry-After: 30\\r\\n")`: a header of all answers that follow."""
     if scope.function.context == REPLY:
-        return scope.missing(text_of(call), "an answer that goes by: reply.add_header()", CALLS)
+        return scope.missing(text_of(call), "use reply.add_header() in on_reply", CALLS)
     line = as_bytes(text_with_variables(scope, first(scope, call).strip() + "\r\n"))
     if scope.path.extended != {False}:
         line = joined([scope.read(HEADERS), line])
@@ -225,9 +225,9 @@ def save(scope: Scope, call: Call) -> Code:
     else:
         is_silent = "no-reply" in flags or ("-" not in flags and "r" in flags)
     if scope.function.context != REQUEST or is_silent:
-        return scope.missing(text_of(call), "standing before another registrar", CALLS)
+        return scope.missing(text_of(call), "this mid-registrar feature is not supported", CALLS)
     if True in scope.path.extended:
-        scope.remark("save() answers without the headers of append_to_reply()", RECORDS)
+        scope.remark("save() responds without the headers from append_to_reply()", RECORDS)
     scope.line("request.save()")
     scope.path.change(acted=True)
     return TRUE
@@ -250,7 +250,7 @@ def in_route(scope: Scope, call: Call) -> Code:
 def record_route(scope: Scope, call: Call) -> Code:
     """`record_route()`."""
     if call.name != "record_route":
-        text = f'{text_of(call)}: [listen] udp = ["a=b"] says by which address we are known'
+        text = f'{text_of(call)}: set the advertised address with [listen] udp = ["a=b"]'
         scope.remark(text, COMFORT)
     hides = scope.constants.get(HIDES)
     scope.line("request.record_route()" if hides is None else f"request.hide({hides})")
@@ -275,7 +275,9 @@ def hide(scope: Scope, call: Call) -> Code:
 def stand_between(scope: Scope, call: Call) -> Code:
     """`b2b_init_request("top hiding")`: it sends the INVITE on as well."""
     if first(scope, call) != "top hiding":
-        return scope.missing(text_of(call), "a scenario of its own", CALLS)
+        return scope.missing(
+            text_of(call), "only the B2B scenario 'top hiding' is supported", CALLS
+        )
     scope.line(STANDS_BETWEEN)
     return relay(scope, Call(call.name, []))
 
@@ -312,7 +314,7 @@ def is_method(scope: Scope, call: Call) -> Code:
     """`is_method("INVITE|BYE")`."""
     asked = methods_asked(call, scope.defined)
     if asked is None:
-        return scope.missing(text_of(call), "a method that is not fixed", CALLS)
+        return scope.missing(text_of(call), "the method name must be a constant", CALLS)
     return method_in(scope, asked)
 
 
@@ -324,7 +326,7 @@ def add_header(scope: Scope, call: Call) -> Code:
         each.partition(":") for each in re.split(r"\r?\n(?![ \t])", first(scope, call).strip())
     ]
     if any(not colon or re.search('[$"]', name) for name, colon, _ in lines):
-        return scope.missing(text_of(call), "a header whose name is not fixed", CALLS)
+        return scope.missing(text_of(call), "the header name must be a constant", CALLS)
     for name, _, value in lines:
         code = text_with_variables(scope, re.sub(r"\r?\n[ \t]+", " ", value).strip())
         said = as_text_argument(as_bytes(code))
@@ -335,7 +337,7 @@ def add_header(scope: Scope, call: Call) -> Code:
 def apply_changes(scope: Scope, call: Call) -> Code:
     """`msg_apply_changes()`: the message that came stays as it was."""
     if CHANGES_SIDES in scope.constants:
-        scope.remark("$fu, $tu and their parts go on to give what came", CALLS)
+        scope.remark("$fu, $tu and their parts keep the values that were received", CALLS)
     return TRUE
 
 
@@ -351,7 +353,7 @@ def remove_header(scope: Scope, call: Call) -> Code:
     """`remove_hf("Route")`."""
     name = first(scope, call)
     if not re.fullmatch(r"[\w-]+", name):
-        return scope.missing(text_of(call), "removing headers by a pattern", SAFETY)
+        return scope.missing(text_of(call), "headers cannot be removed by pattern", SAFETY)
     if name.lower() == "route" and scope.function.context == REQUEST:
         refuse_route(scope)
     if name.lower() in ("route", "record-route", "via", "max-forwards"):  # the core's own
@@ -375,7 +377,7 @@ def refuse_route(scope: Scope) -> None:
     scope.constants[KNOWS_ROUTE] = ""
     scope.nodes.append(route_refusal(NEW if scope.path.in_dialog is None else TRUE))
     scope.account.mark(
-        scope.row, scope.last_row, CARRIED, "whoever brings a Route to another server is refused"
+        scope.row, scope.last_row, CARRIED, "requests with a preloaded Route are rejected"
     )
 
 
@@ -407,7 +409,7 @@ def has_header(scope: Scope, call: Call) -> Code:
     """`is_present_hf("Authorization")`."""
     name = first(scope, call)
     if len(call.arguments) > 1 or not re.fullmatch(r"[\w-]+", name):
-        return scope.missing(text_of(call), "a look into a header's values", CALLS)
+        return scope.missing(text_of(call), "search the header values in Python", CALLS)
     return Code(f"{owner_of(scope)}.message.named({quoted(name)})", BOOL)
 
 
@@ -421,7 +423,7 @@ def has_body(scope: Scope, call: Call) -> Code:
     if not kind or (kind == SDP and is_for_media):
         return body
     if not re.fullmatch(r"[\w/+.-]+", kind):
-        return scope.missing(text_of(call), "which kind of body?", CALLS)
+        return scope.missing(text_of(call), "the content type could not be determined", CALLS)
     kinds = f'(b"{SDP}", b"multipart/")' if kind == SDP else quoted(kind.encode())
     return both(body, Code(f'header({owner}, "Content-Type").lower().startswith({kinds})', BOOL))
 
@@ -437,7 +439,7 @@ def anchor(scope: Scope, call: Call) -> Code:
     records = "recording" in call.name or re.search(r"record-call=(?!off\b|no\b)", flags)
     if scope.function.context != REQUEST or not is_new_call:
         if "recording" in call.name:
-            scope.remark("a recording begins with its call: anchor_media(record=True)", RECORDS)
+            scope.remark("recording must start with the call: anchor_media(record=True)", RECORDS)
         return TRUE
     given = ["record=True"] if records else []
     codecs = re.findall(r"(?<!\S)codec-transcode[=-](\S+)", first(scope, call), re.IGNORECASE)
@@ -446,7 +448,7 @@ def anchor(scope: Scope, call: Call) -> Code:
         given.append(f"codecs=({', '.join(map(quoted, names))}{',' * (len(names) == 1)})")
         flags = re.sub(r"codec-(?:transcode|mask|strip)[=-]\S+", "", flags)
     if "transcode" in flags or "codec-" in flags or ("$" in flags and CODECS in scope.constants):
-        scope.remark("codecs: each side gets what the other offers", CALLS)
+        scope.remark("codec flags are ignored: each side gets the other's codecs", CALLS)
     text = f"request.anchor_media({', '.join(given)})"
     if not any(getattr(node, "text", "") == text for node in scope.nodes):
         scope.line(text)
@@ -480,7 +482,9 @@ def flag(scope: Scope, call: Call) -> Code:
     if says_nat(text):
         return Code("request.behind_nat", BOOL) if call.name.startswith("is") else TRUE
     if "$" in text:
-        scope.remark(f"{text_of(call)}: a flag whose name is not fixed is one of its own", CALLS)
+        scope.remark(
+            f"{text_of(call)}: the variable flag name is treated as a separate flag", CALLS
+        )
     kind = re.search(r"(?:set|is)(.?)flag", call.name)
     name = flag_name(text)
     name = scope.twins.get((f"{kind[1] if kind else ''}flag", name)) or name
@@ -490,7 +494,7 @@ def flag(scope: Scope, call: Call) -> Code:
         scope.keep(f"registered {name}").writers.add(scope.function.name)
     kept = scope.kept.get(f"registered {name}")
     if call.name == "isbflagset" and kept and scope.path.methods != {"REGISTER"}:
-        return scope.missing(text_of(call), "a flag that registrations keep", CALLS)
+        return scope.missing(text_of(call), "branch flags are not stored with bindings", CALLS)
     if call.name.startswith("is"):
         return scope.read(name)
     scope.write(name, TRUE if call.name.startswith("set") else FALSE)
@@ -550,17 +554,19 @@ def route_parameter(scope: Scope, call: Call) -> Code:
     text = first(scope, call).strip("; ")
     name, _, value = text.partition("=")
     if call.name == "is_direction":
-        return scope.missing(text_of(call), "which side of the call speaks", CALLS)
+        return scope.missing(text_of(call), "the direction of the request is not converted", CALLS)
     if says_nat(name):
         return TRUE if call.name == "add_rr_param" else FALSE
     if call.name == "check_route_param":
         scope.keep(f"parameter {name}").readers.add(scope.function.name)
         if not re.fullmatch(r"[\w-]+", name):
-            return scope.missing(text_of(call), "a pattern for parameters of the Route", CALLS)
+            return scope.missing(
+                text_of(call), "Route parameters cannot be matched by pattern", CALLS
+            )
         said = f"noted(request, {quoted(name)})"
         return Code(f"re.match({raw(posix(value))}, {said}, re.I)" if value else said, BOOL)
     if not scope.is_read(f"parameter {name}"):
-        scope.remark(f"{text}: nobody reads this here", COMFORT)
+        scope.remark(f"{text}: this parameter is never read", COMFORT)
         return TRUE
     code = as_text_argument(as_bytes(text_with_variables(scope, value or "1")))
     scope.line(f"note(request, {quoted(name)}, {code})")
@@ -624,7 +630,7 @@ def rewrite(scope: Scope, call: Call) -> Code:
 
 def revert(scope: Scope, call: Call) -> Code:
     """The Request-URI as it came."""
-    return scope.missing(text_of(call), "keep request.uri before you change it", CALLS)
+    return scope.missing(text_of(call), "save request.uri in a variable before changing it", CALLS)
 
 
 def rename(scope: Scope, call: Call) -> Code:
@@ -707,7 +713,7 @@ def is_address(scope: Scope, call: Call) -> Code:
     if call.name == "is_in_subnet":
         networks = [each.strip() for each in first(scope, call, 1).split(",")]
         if not all(map(_is_network, networks)):
-            return scope.missing(text_of(call), "which network?", SAFETY)
+            return scope.missing(text_of(call), "the network could not be determined", SAFETY)
         if text != "$si":
             return Code(f"is_within({value}, {', '.join(map(quoted, networks))})", BOOL)
         asked = [f"{address} in ipaddress.ip_network({quoted(e)}, strict=False)" for e in networks]
@@ -746,7 +752,7 @@ def edit_variable(scope: Scope, call: Call) -> Code:
     if call.name == "avp_copy":
         give(scope, first(scope, call, 1).partition("/")[0], read(scope, first(scope, call)))
         return TRUE
-    return scope.missing(text_of(call), "Python and its module `re`", CALLS)
+    return scope.missing(text_of(call), "rewrite it in Python with the `re` module", CALLS)
 
 
 def count(scope: Scope, call: Call) -> Code:
@@ -754,7 +760,7 @@ def count(scope: Scope, call: Call) -> Code:
     by = first(scope, call, 1).lstrip("+")
     name = re.sub(r"\W", "_", first(scope, call))
     if not re.fullmatch(r"[A-Za-z]\w*", name) or not re.fullmatch(r"\d+", by):
-        scope.remark(f"{text_of(call)}: figures only rise here", COMFORT)
+        scope.remark(f"{text_of(call)}: counters can only be incremented", COMFORT)
         return TRUE
     scope.line(f"request.count({quoted(name)}{'' if by == '1' else f', {int(by)}'})")
     return TRUE
@@ -781,9 +787,11 @@ def add_path(scope: Scope, call: Call) -> Code:
     """`add_path_received()`, `mid_registrar_save("location")` where that only mirrors."""
     if call.name == "mid_registrar_save":
         if scope.function.context != REQUEST or KEEPS_REGISTRATIONS in scope.constants:
-            return scope.missing(text_of(call), "standing before another registrar", CALLS)
+            return scope.missing(
+                text_of(call), "this mid-registrar feature is not supported", CALLS
+            )
         if ADDS_PATH not in scope.constants:  # it has put itself into Contact
-            scope.remark("the registrar behind has to know Path (RFC 3327)", CALLS)
+            scope.remark("the upstream registrar must support Path (RFC 3327)", CALLS)
     if scope.path.methods == {"REGISTER"}:
         scope.line("request.add_path()")
     elif "REGISTER" in scope.path.methods:  # no other request has a Path
@@ -802,7 +810,7 @@ def forget(scope: Scope, call: Call) -> Code:
 def route_exists(scope: Scope, call: Call) -> Code:
     """`route_if_exists("X")`."""
     if "$" in first(scope, call):
-        return scope.missing(text_of(call), "a route whose name is not fixed", CALLS)
+        return scope.missing(text_of(call), "the route name must be a constant", CALLS)
     is_there = ("route", first(scope, call)) in scope.blocks
     if is_there and call.name == "route_if_exists":
         call_route(scope, Call("route", call.arguments))
@@ -825,7 +833,7 @@ def sleep(scope: Scope, call: Call) -> Code:
 def watch(scope: Scope, call: Call) -> Code:
     """`handle_subscribe()`: busy lamps are there, other presence is not."""
     if call.name != "handle_subscribe" or "SUBSCRIBE" not in scope.path.methods:
-        return scope.missing(text_of(call), "a presence server", COMFORT)
+        return scope.missing(text_of(call), "this needs a presence server", COMFORT)
     refusal: list[Node] = [Line("request.reply(489)")]
     scope.nodes.append(Fork(Code("not await request.watch()", BOOL, NEGATED), refusal, []))
     scope.path.change(acted=True)
@@ -851,11 +859,11 @@ def send_request(scope: Scope, call: Call) -> Code:
     for name in ("uac_apasswd", "uac_auser"):  # so that it is known next time who has set them
         scope.keep(name).readers.add(scope.function.name)
     if scope.is_kept("uac_apasswd") or scope.is_kept("uac_auser"):
-        return scope.missing(text_of(call), "a gateway with username and password", CALLS)
+        return scope.missing(text_of(call), "configure a gateway with username and password", CALLS)
     if not (scope.is_kept("uac_method") and scope.is_kept("uac_ruri")):
-        return scope.missing(text_of(call), "a request without a method or a receiver", CALLS)
+        return scope.missing(text_of(call), "the method or the Request-URI is not set", CALLS)
     if scope.kept.get("uac_ouri"):
-        scope.remark("$uac_req(ouri): send_request() goes where its Request-URI says", CALLS)
+        scope.remark("$uac_req(ouri): send_request() routes by the Request-URI only", CALLS)
     scope.keep(SENDINGS).kinds.add(str(id(call)))
     is_alone = len((scope.kept.get(SENDINGS) or scope.keep(SENDINGS)).kinds) == 1
     names = ("uac_method", "uac_ruri", "uac_hdrs", "uac_body", "uac_furi")
@@ -881,7 +889,7 @@ def change_body(scope: Scope, call: Call) -> Code:
     """`set_body("text", "text/plain")`, `remove_body()`."""
     given = [as_text_argument(as_bytes(argument(scope, each))) for each in call.arguments]
     if given and call.name != "set_body":
-        return scope.missing(text_of(call), "one part of a body", CALLS)
+        return scope.missing(text_of(call), "single parts of a body cannot be changed", CALLS)
     said = ", ".join(given) or '""'
     scope.line(f"{owner_of(scope)}.replace_body({said})")
     return TRUE

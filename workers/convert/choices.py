@@ -40,10 +40,10 @@ from workers.convert.words import CALLS, COMFORT
 # Lines of their own, which would not fit into the second half of a condition.
 DONE_BEFORE: Final = frozenset(["topology_hiding", "record_route", "b2b_init_request"])
 RESULTS: Final = ("$rc", "$retcode", "$?", "retcode")
-ANSWERS_503: Final = "where no gateway is free, relay_to() answers 503"
-GOES_ON: Final = "where no gateway is free the script goes on without one; relay_to() answers 503"
-TOO_EARLY: Final = "what is done for the gateway is done too where none is free: undo it there"
-NOT_ASKED: Final = "whether a gateway is free is asked only of what comes to the relay"
+ANSWERS_503: Final = "relay_to() responds 503 if no gateway is available"
+GOES_ON: Final = "the original continues if no gateway is available; relay_to() responds 503"
+TOO_EARLY: Final = "changes for the gateway also apply if none is available: undo them there"
+NOT_ASKED: Final = "gateway availability is checked only for requests that are relayed"
 _RELAY: Final = "way = await request.relay_to("
 _CHOSEN: Final = re.compile(
     r'(?:request\.values\[")?(gateways|needed)(?:"\])? = (?!request\.values\.pop)'

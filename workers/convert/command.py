@@ -19,7 +19,7 @@ _ENGINE: Final = re.compile(r"\s*(?:cfgengine|loadmodule\s+\"app_(?:lua|python|r
 def run(script: Path, folder: Path, names: list[str], program: str | None = None) -> int:
     """Convert a script, say what has come of it, and where to look first; the exit status."""
     if not script.is_file():
-        raise SipherdError(f"{script} is no file: name opensips.cfg or kamailio.cfg")
+        raise SipherdError(f"{script} is not a file: give the path of opensips.cfg or kamailio.cfg")
     defined = dict(_definition(each) for each in names)
     if program:
         from workers.convert.comparison import compare
@@ -32,7 +32,7 @@ def run(script: Path, folder: Path, names: list[str], program: str | None = None
     print("\n".join([f"{made.summary}.", *made.remarks]))
     decisions = [each for each in made.told if each.entry.verdict == DECIDE]
     if decisions:
-        print(f"{folder / 'convert.txt'} begins with what is for you to decide.")
+        print(f"{folder / 'convert.txt'} lists the lines that need your decision first.")
     print(f"Then: sipherd check -c {folder / 'sipherd.toml'}")
     return 0
 
@@ -41,9 +41,9 @@ def _without_routes(script: Path) -> str:
     """Why there is nothing to convert."""
     for number, line in enumerate(read(script).split("\n"), 1):
         if _ENGINE.match(line):
-            said = f"{script}:{number}: the routes are a program of their own: {line.strip()}."
-            return f"{said} Only those in Kamailio's own language can be converted"
-    return f"{script} has no main route: name the file that includes it"
+            said = f"{script}:{number}: the routing logic is in an external script: {line.strip()}."
+            return f"{said} Only Kamailio's native language can be converted"
+    return f"{script} has no main route: convert the file that includes it"
 
 
 def _definition(text: str) -> tuple[str, str]:
@@ -57,7 +57,7 @@ def write(made: Made, folder: Path) -> None:
     files = {name: folder / name for name in (*made.files, "test_routing.py")}
     for path in files.values():
         if path.exists():
-            raise SipherdError(f"{path} is there already: name another folder with -o")
+            raise SipherdError(f"{path} already exists: choose another directory with -o")
     for name, text in made.files.items():
         files[name].touch(made.mode)
         files[name].write_text(text, encoding="utf-8")

@@ -55,7 +55,7 @@ _NUMBER: Final = re.compile(r"\$rU\s*(==|=~)\s*[\"']([^\"'$]+)[\"']")
 def compare(script: Path, defined: dict[str, str], program: str) -> bool:
     """Play the same to both, and print where they differ; whether they do not."""
     if program not in PROGRAMS:
-        raise SipherdError(f"{program} is none of {', '.join(PROGRAMS)}")
+        raise SipherdError(f"{program} is not one of {', '.join(PROGRAMS)}")
     if not shutil.which(program) or not shutil.which("unshare"):
         raise SipherdError(f"{program} and unshare have to be installed: apt install {program}")
     made = convert(script, defined)
@@ -74,9 +74,9 @@ def compare(script: Path, defined: dict[str, str], program: str) -> bool:
                 [*ALONE, *stage], capture_output=True, text=True, timeout=SECONDS, check=False
             )
         except subprocess.TimeoutExpired:
-            raise SipherdError(f"the comparison has not ended within {SECONDS} s") from None
+            raise SipherdError(f"the comparison did not finish within {SECONDS} s") from None
         if ran.returncode:
-            raise SipherdError(f"the comparison has failed: {ran.stderr.strip()[-500:]}")
+            raise SipherdError(f"the comparison failed: {ran.stderr.strip()[-500:]}")
         told = json.loads((folder / "told.json").read_text())
     return _tell(told, program)
 
@@ -176,8 +176,8 @@ def _write_readable(lines: list[Line], program: str, file: Path) -> None:
         text = re.sub(pattern, "", text, flags=re.MULTILINE)
     if wrong := _WRONG.search(said):
         place = lines[int(wrong[2]) - 1].place
-        more = f"; it has no module {', '.join(missing)} here" if missing else ""
-        raise SipherdError(f"{program} does not take {place}: {wrong[1]}{more}")
+        more = f"; missing modules: {', '.join(missing)}" if missing else ""
+        raise SipherdError(f"{program} rejects {place}: {wrong[1]}{more}")
 
 
 _WRONG: Final = re.compile(r"\(\): (.*)\n.*parse error in config file .*, line (\d+), column")
@@ -207,7 +207,7 @@ def _new(folder: Path, made: Made, plan: dict[str, Any]) -> list[str]:
 def _run(command: list[str], given: str = "") -> None:
     ran = subprocess.run(command, input=given, capture_output=True, text=True, check=False)
     if ran.returncode:
-        raise SipherdError(ran.stderr.strip() or f"{command[-3]} has failed")
+        raise SipherdError(ran.stderr.strip() or f"{command[-3]} failed")
 
 
 def _tell(told: dict[str, Any], program: str) -> bool:
@@ -230,5 +230,5 @@ def _tell(told: dict[str, Any], program: str) -> bool:
 
 def _said(lines: list[str] | None) -> str:
     if lines is None:
-        return "it does not come to this"
+        return "this step was not reached"
     return "; ".join(lines) or "nothing is sent"

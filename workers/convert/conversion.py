@@ -41,7 +41,7 @@ def convert(script: Path, defined: dict[str, str]) -> Made:
     settings = Settings(account, read.lines, read.defined, script.parent)
     settings.read(parsed.settings)
     for first, last in parsed.unread:
-        account.mark(first, last, DECIDE, "what is this?")
+        account.mark(first, last, DECIDE, "unrecognised syntax")
     for block in parsed.blocks:
         account.mark(block.first, block.last, IDLE, _why_idle(block.kind, block.name))
         if block.kind in BY_ITSELF:
@@ -54,7 +54,7 @@ def convert(script: Path, defined: dict[str, str]) -> Made:
     translator, more = translated(parsed.blocks, read.lines, read.defined, settings.constants)
     account.marks += more.marks
     account.covered += more.covered
-    title = f"Made from {script.name} by `sipherd convert`: convert.txt says what to look at."
+    title = f"Generated from {script.name} by `sipherd convert`. See convert.txt for open items."
     found = timed(parsed.blocks, parsed.settings)
     clock = functions(found, parsed.blocks, read.lines, read.defined, translator, account)
     made = Policy(translator, title, clock)
@@ -69,13 +69,15 @@ def convert(script: Path, defined: dict[str, str]) -> Made:
         remarks.append(REFUSES)
     if settings.waiting:
         kinds = " and ".join(settings.waiting)
-        remarks.append(f"Take the # off {kinds} in [listen] once [tls] has a certificate.")
+        remarks.append(f"Uncomment {kinds} in [listen] once [tls] has a certificate.")
     if "anchor_media(" in policy and not settings.value("media", "rtpengine"):
         remarks.append(NO_ENGINE)
     if read.ran_m4:
-        remarks.append(f"m4 has made the script of {script.name} first.")
+        remarks.append(f"{script.name} was preprocessed with m4.")
     if names := left_out(read.remarks):
-        remarks.append(f"Left out, because {', '.join(names)}. Add names with -A NAME.")
+        remarks.append(
+            f"Blocks were skipped because {', '.join(names)}. Define names with -A NAME."
+        )
     files = {
         "sipherd.toml": settings.text(title),
         "routing.py": policy,
@@ -88,20 +90,20 @@ def convert(script: Path, defined: dict[str, str]) -> Made:
 
 
 ROUTE_REFUSED: Final = (
-    "New: whoever brings a Route to another server is refused. The old one paid no heed to it."
+    "Changed: initial requests with a preloaded Route are rejected. The original did not check."
 )
 
 REFUSES: Final = (
-    "Requests that come to something which sipherd does not have get 500 until you decide."
+    "Requests that reach an unconverted statement get a 500 response until you rewrite it."
 )
 
 NO_ADDRESS: Final = (
-    "Put this server's address into sipherd.toml, [listen]: the script has none, and no phone"
-    " reaches 127.0.0.1."
+    "Set this server's address in [listen] of sipherd.toml: the script names none, and phones"
+    " cannot reach 127.0.0.1."
 )
 
 NO_ENGINE: Final = (
-    "Name an rtpengine in sipherd.toml, [media]: without one, media go from phone to phone."
+    "Set [media] rtpengine in sipherd.toml: without it, media flows directly between endpoints."
 )
 
 # Routes to which no request comes from outside.
@@ -110,7 +112,9 @@ BY_ITSELF: Final = words("event_route timer_route startup_route local_route erro
 
 def _why_idle(kind: str, name: str) -> str:
     return (
-        f"nobody calls {kind}[{name}]" if kind == "route" else f"{kind}[{name}]: the core does it"
+        f"{kind}[{name}] is never called"
+        if kind == "route"
+        else f"{kind}[{name}]: handled by the core"
     )
 
 
@@ -120,7 +124,7 @@ def tell(read: Preprocessor, account: Account, source: Source) -> tuple[list[Tol
     verdicts: dict[str, list[Entry]] = {}  # a line may be included twice, or be a macro of m4
     for row, entries in enumerate(account.entries()):
         if row in said and read.lines[row].text.strip():
-            found = entries or [Entry(CARRIED, "with what surrounds it")]
+            found = entries or [Entry(CARRIED, "part of the enclosing block")]
             verdicts.setdefault(read.lines[row].place, []).extend(found)
     for remark in read.remarks:
         verdict = DECIDE if remark.matters else IDLE

@@ -69,7 +69,7 @@ from workers.convert.variables import (
 from workers.convert.words import SAFETY
 
 _COMPARES: Final = frozenset(["==", "!=", "=~", "!~", "<", ">", "<=", ">=", "ieq", "ine"])
-ON_ITS_OWN: Final = "write it as a condition of its own"
+ON_ITS_OWN: Final = "move it into a separate condition"
 
 
 # -- conditions -----------------------------------------------------------------------------------
@@ -164,7 +164,9 @@ def _compared(scope: Scope, value: Binary) -> Code:
         "myself",
     )
     if is_sender and scope.function.context == REPLY:
-        return scope.missing(text_of(value), "who has answered: reply.target", SAFETY)
+        return scope.missing(
+            text_of(value), "use reply.target for the source of a response", SAFETY
+        )
     if right_word == "myself":
         return _ours(scope, text_of(value.left))
     if left_word == "af":
@@ -210,7 +212,7 @@ def _compared(scope: Scope, value: Binary) -> Code:
     for side in (left, right):
         found = constant(side)
         if found is not None and not re.fullmatch(r"\s*-?\d+\s*", found):
-            return scope.missing(text_of(value), f"{found!r} is no number", SAFETY)
+            return scope.missing(text_of(value), f"{found!r} is not a number", SAFETY)
     return _equal(scope, left, right) if value.sign == "==" else _plain(value.sign, left, right)
 
 
@@ -258,7 +260,7 @@ def _returned(scope: Scope, value: Binary, asked: Code, number: Code) -> Code:
     yes, no = (_plain(value.sign, Code(each, INT), number) for each in ("1", "0"))
     if yes == no:
         told = "always" if yes == TRUE else "never"
-        scope.remark(f"{text_of(value)} has {told} been true: a condition knows 1 and 0", SAFETY)
+        scope.remark(f"{text_of(value)} was {told} true: a condition yields only 1 or 0", SAFETY)
         scope.effect(asked)  # whatever else a route does, it did
         return yes
     return asked if yes == TRUE else opposite(asked)
@@ -327,13 +329,15 @@ def _ours(scope: Scope, word: str) -> Code:
         return is_for_us(scope)
     if word in ("to_uri", "$tu", "$td"):
         return Code("request.worker.identity.is_ours(parse_uri(request.message.to_uri))", BOOL)
-    return scope.missing(f"{word} == myself", "whether a name is one of our domains", SAFETY)
+    return scope.missing(
+        f"{word} == myself", "arbitrary names cannot be tested against the local domains", SAFETY
+    )
 
 
 def _from_network(scope: Scope, value: Binary) -> Code:
     """`src_ip == 10.0.0.0/8`."""
     if value.left.text != "src_ip":  # type: ignore[union-attr]
-        return scope.missing(text_of(value), "which of our addresses it came to", SAFETY)
+        return scope.missing(text_of(value), "use request.listener for the local address", SAFETY)
     right = value.right
     text = (
         scope.defined.get(right.text, right.text).strip("\"'") if isinstance(right, Literal) else ""
@@ -343,7 +347,7 @@ def _from_network(scope: Scope, value: Binary) -> Code:
         network = ipaddress.ip_network(text, strict=False)
     except ValueError:
         if isinstance(right, Literal):
-            return scope.missing(text_of(value), f"which address is {text}?", SAFETY)
+            return scope.missing(text_of(value), f"{text} is not an IP address or network", SAFETY)
         return Code(f"request.source.host == {as_bytes(scope.value(right)).text}", BOOL, COMPARED)
     if "/" not in text:
         return Code(f'request.source.host == b"{network.network_address}"', BOOL, COMPARED)
@@ -462,4 +466,4 @@ def _literal(scope: Scope, value: Literal) -> Code:
         return _WORDS[text.lower()]
     if text in _VARIABLES:
         return read(scope, _VARIABLES[text])
-    return scope.missing(text, "an unknown word", SAFETY)
+    return scope.missing(text, "unknown keyword", SAFETY)

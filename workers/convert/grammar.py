@@ -188,9 +188,9 @@ class Parser:
         token = self.now
         if text and token.text != text:
             what = token.text[:30] or "the end of the file"
-            raise Unreadable(token.row, f"{what!r} where {text!r} should be")
+            raise Unreadable(token.row, f"{what!r} found where {text!r} was expected")
         if token.kind == END:
-            raise Unreadable(token.row, "the file ends within a block")
+            raise Unreadable(token.row, "unexpected end of file inside a block")
         self.at += 1
         return token
 
@@ -276,7 +276,9 @@ class Parser:
         elif token.kind in (WORD, VARIABLE) or (token.kind == SIGN and token.text == "("):
             made = self._plain()
         else:
-            raise Unreadable(token.row, f"{token.text[:30] or 'the end'!r} begins no statement")
+            raise Unreadable(
+                token.row, f"{token.text[:30] or 'the end'!r} cannot start a statement"
+            )
         behind = self.behind.get(made.last) if made.first == made.last else None
         made.comments = comments + ([behind.text] if behind else [])
         return [made]
@@ -307,7 +309,7 @@ class Parser:
         if self.sees(";"):
             self.take()
         elif not self.sees("}") and self.now.row == self._before():
-            raise Unreadable(self.now.row, f"{self.now.text[:30]!r} after a statement")
+            raise Unreadable(self.now.row, f"unexpected {self.now.text[:30]!r} after a statement")
 
     def _if(self) -> Statement:
         first = self.take().row
@@ -350,7 +352,7 @@ class Parser:
             elif cases:
                 cases[-1][1].extend(self.statement())
             else:
-                raise Unreadable(self.now.row, "a switch begins with a case")
+                raise Unreadable(self.now.row, "a switch must begin with a case")
         self.take("}")
         return Switch(first, self._before(), value, cases)
 
@@ -403,7 +405,7 @@ class Parser:
         self.take()
         inside = self.expression()
         if self.sees("="):  # `if ($x = y)`, which assigns: rare, and mostly a slip
-            raise Unreadable(self.now.row, "an assignment within a condition")
+            raise Unreadable(self.now.row, "assignment inside a condition")
         self.take(")")
         return inside
 
@@ -430,7 +432,7 @@ class Parser:
                 parts.append(self.take().text)
             self.take()
             return Literal(TEXT, '"' + "".join(parts) + '"')
-        raise Unreadable(token.row, f"{token.text[:30] or 'the end'!r} in an expression")
+        raise Unreadable(token.row, f"unexpected {token.text[:30] or 'the end'!r} in an expression")
 
     def _socket(self) -> str:
         self.take()

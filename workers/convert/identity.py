@@ -30,7 +30,7 @@ def authorize(scope: Scope, call: Call) -> Code:
     scope.keep(SUBSCRIBERS).kinds.add(ANY)
     table = first(scope, call, 1)
     if table not in ("", "subscriber", "0", "1"):
-        text = f"authorize() reads the table subscriber, not {table}: make a view of that name"
+        text = f"authorize() reads the table subscriber, not {table}: create a view with that name"
         scope.remark(text, SAFETY)
     return asked(scope, call)
 
@@ -41,7 +41,7 @@ SUBSCRIBERS: Final = "the table subscriber"
 def asked(scope: Scope, call: Call) -> Code:
     """authorize() asks for a password, and answers whoever has none."""
     if scope.function.context != REQUEST:
-        return scope.missing(text_of(call), "a password while answers go by", SAFETY)
+        return scope.missing(text_of(call), "on_reply cannot authenticate", SAFETY)
     realm = first(scope, call) if call.arguments else ""
     said = ""
     if realm and not re.fullmatch(r"\$(?:fd|td|rd|ad|ar)", realm):
@@ -83,17 +83,21 @@ def is_ours(scope: Scope, call: Call) -> Code:
         return Code("request.is_from_us", BOOL)
     if text in ("$td", "$tu") and scope.path.methods == {"REGISTER"}:
         return Code("request.is_for_us", BOOL)
-    return scope.missing(text_of(call), "whether a name is one of our domains", SAFETY)
+    return scope.missing(
+        text_of(call), "arbitrary names cannot be tested against the local domains", SAFETY
+    )
 
 
 def in_address_table(scope: Scope, call: Call) -> Code:
     """`check_source_address(2, $avp(context), "pattern")`, `allow_source_address("1")`."""
     if scope.function.context == REPLY:
-        return scope.missing(text_of(call), "who has answered: reply.target", SAFETY)
+        return scope.missing(text_of(call), "use reply.target for the source of a response", SAFETY)
     if call.name in ("check_address", "allow_address") and first(scope, call, 1) not in ("$si", ""):
-        return scope.missing(text_of(call), "another address than the sender's", SAFETY)
+        return scope.missing(text_of(call), "only the source address can be checked", SAFETY)
     if call.name == "allow_trusted":
-        return scope.missing(text_of(call), "the table trusted: its rows belong in address", SAFETY)
+        return scope.missing(
+            text_of(call), "move the rows of table trusted to table address", SAFETY
+        )
     if call.name == "get_source_group":
         give(scope, first(scope, call), Code("request.source_group", INT))
         return Code("request.source_group >= 0", BOOL, COMPARED)
@@ -116,6 +120,8 @@ def in_address_table(scope: Scope, call: Call) -> Code:
 def alias(scope: Scope, call: Call) -> Code:
     """`alias_db_lookup("dbaliases")`."""
     if (table := first(scope, call)) not in ("", "dbaliases"):
-        text = f"alias_lookup() reads the table dbaliases, not {table}: make a view of that name"
+        text = (
+            f"alias_lookup() reads the table dbaliases, not {table}: create a view with that name"
+        )
         scope.remark(text, CALLS)
     return Code("await request.alias_lookup()", BOOL)

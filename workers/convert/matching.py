@@ -59,16 +59,18 @@ def matched(scope: Scope, left: Code, right: Expression, by_lines: bool = False)
     try:
         re.compile(text)
     except re.error:
-        return scope.missing(f"=~ {text}", "Python's `re` does not read this pattern")
+        return scope.missing(f"=~ {text}", "Python's `re` cannot compile this pattern")
     if left.text.endswith(".status"):
         return status_in(scope, left.text, text)
     flags = ", re.I" if re.search("[A-Za-z]", re.sub(r"\\.|\[[^]]*\]", "", text)) else ""
     if re.search(r"\[[^]]*[A-Za-z]", text):
         flags = ", re.I"
     if flags and scope.calling == "pcre_match" and "(?i)" not in text:
-        scope.remark(f"=~ {text}: without pcre_caseless capitals count there, here not", CALLS)
+        scope.remark(f"=~ {text}: case-insensitive here, unlike without pcre_caseless", CALLS)
     if re.search(r"(?<!\\)(?:\\\\)*\\d", text) and "pcre" not in scope.calling:
-        scope.remark(f"=~ {text}: \\d has never matched there; here it means a digit", CALLS)
+        scope.remark(
+            f"=~ {text}: \\d never matched in the original; here it matches a digit", CALLS
+        )
     if by_lines and re.search(r"(?<!\[)\^|\$", text):  # of each line of a message
         return Code(f"re.search({raw(text)}, {left.text}, re.I | re.M)", BOOL)
     plain = re.fullmatch(r"\^((?:[0-9#_-]|\\[+*])+)", text)
@@ -85,7 +87,7 @@ def status_in(scope: Scope, name: str, pattern: str) -> Code:
     """Which answers a pattern means, said in numbers."""
     found = statuses_of(pattern)
     if found is None:
-        return scope.missing(pattern, "which answers does this pattern mean?")
+        return scope.missing(pattern, "cannot tell which status codes this pattern matches")
     runs: list[list[int]] = []
     for each in found:
         if runs and runs[-1][-1] == each - 1:

@@ -211,7 +211,7 @@ class Pass(Translator):
         is_open = any(entry.verdict == DECIDE for _, _, entry in work.marks)
         if kind != "route" and not work.known.is_of_use and not is_open:
             block = self.blocks[kind, name]
-            self.account.cover(block.first, block.last, "it only writes to the log")
+            self.account.cover(block.first, block.last, "only writes to the log")
 
     def _coming(self, key: str, works: dict[str, Work]) -> Path | None:
         """All that come to a route from these."""

@@ -16,14 +16,14 @@ from workers.convert.tokens import TEXT
 from workers.convert.variables import text_with_variables
 from workers.convert.words import SAFETY
 
-ELSEWHERE: Final = "a password from elsewhere: write find_password(server, name, realm)"
+ELSEWHERE: Final = "external password source: write find_password(server, name, realm)"
 SETTLED: Final = 2  # passes after which it is known where passwords come from
 SPEC: Final = "password_spec of auth"
 HASHED: Final = ("1", "3", "5", "7", "9")  # how flags with 1 among them end
 PLAIN: Final = "calculate_ha1 of auth"
 FINDS: Final = '''
 async def find_password(server: Server, name: bytes, realm: bytes) -> str | bytes | None:
-    """What authorize() compares with."""
+    """Return the password that authorize() checks against."""
     answer = await server.sql_query({})
     if not answer.ok:
         raise LookupError(answer.failure)

@@ -27,7 +27,7 @@ from workers.convert.translator import HANDLED, Translator
 HELPERS: Final = {
     "claimed_user": '''
 def claimed_user(request: Request) -> bytes:
-    """$au: who has transferred a call, or the name in its credentials, confirmed or not."""
+    """$au: the transferor, or the username in the credentials, whether verified or not."""
     if request.transferred_by is not None:
         return request.transferred_by.name
     said = header(request, "Authorization") or header(request, "Proxy-Authorization")
@@ -36,37 +36,37 @@ def claimed_user(request: Request) -> bytes:
 ''',
     "contact": '''
 def contact(request: Request) -> bytes:
-    """$ct.fields(uri): where the sender wants to be called."""
+    """$ct.fields(uri): the URI of the first Contact."""
     found = parse_contacts(request.message.headers(CONTACT))
     return found[0].uri if found else b""
 ''',
     "number_of": '''
 def number_of(value: Any) -> int:
-    """A value as a number; 0 if it is none."""
+    """Convert a value to an integer; 0 if it is not numeric."""
     if isinstance(value, int):
         return value
     return int(value) if re.fullmatch(rb"\\s*[+-]?\\d+\\s*", value or b"") else 0
 ''',
     "quotient": '''
 def quotient(number: int, by: int) -> int:
-    """A division that rounds towards 0: -7 / 2 is -3. By 0 it gives 0."""
+    """Divide, rounding towards 0: -7 / 2 is -3. Division by 0 returns 0."""
     found = abs(number) // abs(by) if by else 0
     return found if (number < 0) == (by < 0) else -found
 ''',
     "remainder": '''
 def remainder(number: int, by: int) -> int:
-    """What such a division leaves: -7 % 3 is -1."""
+    """Return the remainder with the sign of the dividend: -7 % 3 is -1."""
     return abs(number) % abs(by) * (-1 if number < 0 else 1) if by else 0
 ''',
     "cell_of": '''
 def cell_of(answer: Any, row: int, column: int) -> Any:
-    """$dbr(r=>[row,column]), or nothing."""
+    """$dbr(r=>[row,column]); empty if there is no such row."""
     found = [[*each.values()] for each in answer.rows[row : row + 1]]
     return found[0][column] or b"" if found else b""
 ''',
     "field_of": '''
 def field_of(text: bytes, path: str) -> bytes:
-    """A field of JSON text, its path with dots; nothing if it is not there."""
+    """Return the JSON field at a dotted path; empty if it is missing."""
     try:
         found = json.loads(text)
     except ValueError:
@@ -79,7 +79,7 @@ def field_of(text: bytes, path: str) -> bytes:
 ''',
     "part_of": '''
 def part_of(uri: bytes, name: str) -> Any:
-    """{uri.user} and the like; nothing if the text is no URI."""
+    """Return a part of a URI, such as {uri.user}; empty if the URI is invalid."""
     try:
         return getattr(parse_uri(uri), name)
     except BadMessage:
@@ -87,7 +87,7 @@ def part_of(uri: bytes, name: str) -> Any:
 ''',
     "address_in": '''
 def address_in(text: bytes, part: str = "uri") -> bytes:
-    """The URI or the name in `"Bob" <sip:bob@example.com>`; nothing if there is none."""
+    """Return the URI or display name of `"Bob" <sip:bob@example.com>`; empty if invalid."""
     try:
         return getattr(parse_contacts([text])[0], part)
     except BadMessage:
@@ -95,12 +95,12 @@ def address_in(text: bytes, part: str = "uri") -> bytes:
 ''',
     "header": '''
 def header(request: Request, name: str, default: bytes = b"") -> bytes:
-    """$hdr(name): the first value of a header, or nothing."""
+    """$hdr(name): the first value of a header, or the default."""
     return next(iter(request.message.named(name)), default)
 ''',
     "is_within": '''
 def is_within(address: bytes, *networks: str) -> bool:
-    """Whether a text is an address in one of these networks."""
+    """Return True if the text is an IP address in one of the networks."""
     try:
         found = ipaddress.ip_address(address.decode().strip("[]"))
     except ValueError:
@@ -109,19 +109,19 @@ def is_within(address: bytes, *networks: str) -> bool:
 ''',
     "param_of": '''
 def param_of(text: bytes, name: str, mark: str = ";") -> bytes:
-    """{param.value,name}: what a list of `name=value` says."""
+    """{param.value,name}: the value of one parameter in a `name=value` list."""
     pairs = (each.partition(b"=") for each in text.split(mark.encode()))
     return next((value.strip() for key, _, value in pairs if key.strip() == name.encode()), b"")
 ''',
     "keep": '''
 def keep(request: Request, name: str, value: Any) -> Any:
-    """Remember a value for other functions, and go on with it."""
+    """Store a value for other functions and return it."""
     request.values[name] = value
     return value
 ''',
     "missing": '''
 def missing(what: str) -> Any:
-    """What sipherd does not have: the caller gets 500, and the log says why."""
+    """Stand in for an unconverted expression: the caller gets 500 and the reason is logged."""
     raise NotImplementedError(what)
 ''',
     "note": '''
@@ -141,7 +141,7 @@ def noted(request: Request, name: str, default: bytes = b"") -> bytes:
 def way_of(
     request: Request, targets: list[Target] | None, next_hop: bytes | None
 ) -> list[Target] | None:
-    """To $du if that is set, else to what lookup() has found, else to the Request-URI."""
+    """Return the targets: $du if set, else the result of lookup(), else the Request-URI."""
     if next_hop:
         return [target_for(uri_of(request, targets), next_hop=next_hop)]
     return targets or None
@@ -160,7 +160,7 @@ def changed(
 ''',
     "text_of": '''
 def text_of(value: Any) -> bytes:
-    """A value as text."""
+    """Convert a value to bytes."""
     return b"%d" % value if isinstance(value, int) else value or b""
 ''',
     "take_uri": '''
@@ -171,7 +171,7 @@ def take_uri(request: Request, uri: bytes) -> None:
 ''',
     "uri_of": '''
 def uri_of(request: Request, targets: list[Target] | None) -> bytes:
-    """$ru: what lookup() has found, or what has been put there."""
+    """$ru: the first target's URI, or the current Request-URI."""
     return targets[0].uri if targets else request.uri.raw
 ''',
 }
@@ -378,7 +378,7 @@ _PARAMETERS: Final = {
 }
 _ON_REPLY: Final = '''
 def on_reply(request: Request, reply: Reply) -> None:
-    """Answers go through the onreply_route that t_on_reply() has named."""
+    """Pass each response to the onreply_route set by t_on_reply()."""
     route = request.values.get("on_reply")
     if route:
         route(request, reply)

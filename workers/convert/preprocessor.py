@@ -91,7 +91,9 @@ class Preprocessor:
         self.ran_m4 = uses_m4(script)
         self._read(script, 0)
         if self.conditions:
-            why = f"an #!endif is missing: what follows `{self.conditions[-1][0]}` may be left out"
+            why = (
+                f"an #!endif is missing: the lines after `{self.conditions[-1][0]}` may be skipped"
+            )
             self.remarks.append(Remark(self.total[-1], True, why))
 
     def _read(self, path: Path, depth: int) -> None:
@@ -112,7 +114,7 @@ class Preprocessor:
             directive = None if self.is_opensips else _DIRECTIVE.match(text)
             if directive and text.endswith("\\"):
                 pending = text[:-1]
-                self.remarks.append(Remark(line, False, "goes on in the next line"))
+                self.remarks.append(Remark(line, False, "continues on the next line"))
                 continue
             pending = ""
             include = _INCLUDE.match(text)
@@ -128,7 +130,7 @@ class Preprocessor:
     def _is_left_out(self, line: Line) -> bool:
         for name, holds in self.conditions:
             if not holds:
-                self.remarks.append(Remark(line, False, f"left out: {name}"))
+                self.remarks.append(Remark(line, False, f"skipped: {name}"))
                 return True
         return False
 
@@ -143,7 +145,7 @@ class Preprocessor:
         self._in_comment = any(each["open"] for each in pieces)
         if _TEMPLATE.search(text):
             self.remarks.append(
-                Remark(line, True, "a template: render it first, both ways are kept")
+                Remark(line, True, "template syntax: render it first; both branches were kept")
             )
             text = _TEMPLATE.sub("", text)
         if "{{" in text or "${" in text or "@@" in text:
@@ -157,13 +159,17 @@ class Preprocessor:
         found = [each for each in sources if each.is_file()]
         if not found:
             is_needed = kind == "include_file"
-            why = "is not there: convert again with it" if is_needed else "is not there, as it may"
+            why = (
+                "was not found: add it and convert again"
+                if is_needed
+                else "was not found (optional)"
+            )
             self.remarks.append(Remark(line, is_needed, f"{name} {why}"))
             return
         if depth == DEEPEST or len(self.total) > MOST_LINES:
-            self.remarks.append(Remark(line, True, f"{name} includes itself, or too much"))
+            self.remarks.append(Remark(line, True, f"{name} includes itself, or too many files"))
             return
-        self.remarks.append(Remark(line, False, f"read {name}"))
+        self.remarks.append(Remark(line, False, f"included {name}"))
         self._read(found[0], depth + 1)
 
     # -- directives ---------------------------------------------------------------------------
@@ -195,7 +201,7 @@ class Preprocessor:
         elif word in ("substdef", "substdefs", "subst"):
             self._substitute(word, rest)
         elif word not in ("kamailio", "opensips", "ser", "all", "maxcompat"):
-            self.remarks.append(Remark(line, True, f"an unknown directive, {word}"))
+            self.remarks.append(Remark(line, True, f"unknown directive {word}"))
             return
         self.remarks.append(Remark(line, False, "followed"))
 
@@ -275,5 +281,5 @@ def _opposite(name: str) -> str:
 
 def left_out(remarks: list[Remark]) -> dict[str, None]:
     """The conditions that another name would fulfil, each once."""
-    texts = (each.text.removeprefix("left out: ") for each in remarks if "left out: " in each.text)
+    texts = (each.text.removeprefix("skipped: ") for each in remarks if "skipped: " in each.text)
     return dict.fromkeys(text for text in texts if not text.endswith(" is defined"))

@@ -39,22 +39,24 @@ def query(scope: Scope, call: Call) -> Code:
     statement = first(scope, call, at)
     statement = _EMPTIES.sub("DELETE FROM ", statement)
     if "::" in _PASTED.sub("", statement):
-        return scope.missing(text_of(call), "PostgreSQL's way to say a type", RECORDS)
+        return scope.missing(
+            text_of(call), "PostgreSQL's :: casts are not supported: use CAST()", RECORDS
+        )
     if not _VERB.match(statement):
-        return scope.missing(text_of(call), "a statement put together elsewhere", SAFETY)
+        return scope.missing(text_of(call), "the SQL statement is built at run time", SAFETY)
     reads = _READS.match(statement)
     if not reads and not _CHANGES.match(statement):
-        return scope.missing(text_of(call), "neither reads nor changes rows", RECORDS)
+        return scope.missing(text_of(call), "the statement neither reads nor changes rows", RECORDS)
     values: dict[str, str] = {}
     made = _with_values(scope, statement, values)
     if made is None:
-        hole = "a name comes from a variable: whoever sets it can change the question"
+        hole = "SQL injection risk: an identifier comes from a variable"
         return scope.missing(text_of(call), hole, SAFETY)
     given = "".join(f", {name}={value}" for name, value in values.items())
     asked = f"await request.{'sql_query' if reads else 'sql_execute'}({quoted(made)}{given})"
     results, columns = first(scope, call, at + 1), _columns(made) or []
     if len(set(columns)) < len(columns):  # a row has its values by these names
-        return scope.missing(text_of(call), "two columns have one name: say another with AS", CALLS)
+        return scope.missing(text_of(call), "duplicate column name: rename one with AS", CALLS)
     if reads and (results or not at):  # without a row Kamailio's sqlops succeeds, the others fail
         scope.rc = Code(f"{BY_ROWS}({2 if at else -2} if answer.ok else -1))", INT)
     if results and not results.startswith(("$", "(")):  # a result by name, as in Kamailio
@@ -187,7 +189,7 @@ def web(scope: Scope, call: Call) -> Code:
     """`rest_get(url, $var(body))`, `http_client_query(url, "$var(result)")`."""
     if call.name == "http_async_query":
         return scope.missing(
-            text_of(call), "await request.http_get(url), and go on below it", CALLS
+            text_of(call), "use await request.http_get(url) and continue after it", CALLS
         )
     url = as_text_argument(as_bytes(argument(scope, call.arguments[0])))
     rest = call.arguments[1:]
@@ -199,7 +201,7 @@ def web(scope: Scope, call: Call) -> Code:
         if found := re.fullmatch(r"content-type:\s*([^\s\\]+)(?:\\r\\n|\s)*", lines, re.I):
             kind = found[1]
         elif lines:
-            scope.remark(f"{text_of(call)}: a web server that asks for no headers", CALLS)
+            scope.remark(f"{text_of(call)}: custom HTTP headers are not sent", CALLS)
         sent, rest = rest[:-1][:1], rest[-1:]
         if "post" not in call.name and not first(scope, call, 1):
             sent = []

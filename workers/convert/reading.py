@@ -46,7 +46,7 @@ def decode(data: bytes) -> str:
 def read(path: Path) -> str:
     """A file's text; an OSError if it is not there."""
     if path.stat().st_size > MOST_BYTES:
-        raise ConfigError([f"{path}: a script has at most {MOST_BYTES >> 20} MiB."])
+        raise ConfigError([f"{path}: a script may not exceed {MOST_BYTES >> 20} MiB."])
     return decode(path.read_bytes())
 
 
@@ -77,7 +77,7 @@ def _after_m4(path: Path, name: str) -> list[Line]:
     except FileNotFoundError:
         raise ConfigError([f"{path} is written for m4, which is not installed here."]) from None
     except subprocess.TimeoutExpired:
-        raise ConfigError([f"{path}: m4 does not come to an end."]) from None
+        raise ConfigError([f"{path}: m4 timed out."]) from None
     if ran.returncode:
         raise ConfigError([f"{path}: {decode(ran.stderr).strip()}"])
     lines, file, number = [], name, 0

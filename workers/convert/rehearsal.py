@@ -45,9 +45,9 @@ def cases(domain: str) -> list[Case]:
     ]
 
 
-HEAD: Final = '''"""What routing.py does with some requests. Run it with pytest.
+HEAD: Final = '''"""Records how routing.py handles some requests. Run it with pytest.
 
-Compare it with what the old server does. After that it tells you when a change does too much.
+Compare the expected messages with the old server's behaviour, then keep it as a regression test.
 """
 
 from pathlib import Path
@@ -64,7 +64,7 @@ def kit() -> PolicyKit:
 
 
 def told(kit: PolicyKit, method: str, uri: str, **more: object) -> list[str]:
-    """All that is sent because of a request."""
+    """Return the messages sent in reaction to a request, except 100 Trying."""
     sent = kit.request(method, uri, **more)
     return [str(each) for each in sent if "100 Trying" not in each.line]
 '''
@@ -118,7 +118,7 @@ def _left_open(log: list[str]) -> str:
 def _written(case: Case, lines: list[str], left_open: str) -> str:
     more = "".join(f", {name}={value!r}" for name, value in case.more.items()).replace("'", '"')
     expected = "".join(f"        {quoted(line)},\n" for line in lines)
-    note = f"    # {left_open} is for you to decide\n" if left_open else ""
+    note = f"    # {left_open} is not converted: see convert.txt\n" if left_open else ""
     asked = f"sent = told(kit(), {quoted(case.method)}, {quoted(case.uri)}{more})"
     return (
         f"def test_{case.name}() -> None:\n{note}" + "\n".join(wrapped(asked, 1)) + "\n"

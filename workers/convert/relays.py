@@ -89,7 +89,7 @@ def _is_elsewhere(scope: Scope, call: Call) -> bool:
     table = first(scope, call)
     if table in ("", "location", *(saved.kinds if saved else ())):
         return False
-    scope.remark(f"{text_of(call)}: nobody registers there, and there is one table here", CALLS)
+    scope.remark(f"{text_of(call)}: nothing is saved there; sipherd has one location table", CALLS)
     return True
 
 
@@ -107,7 +107,9 @@ def registered(scope: Scope, call: Call) -> Code:
 def relay(scope: Scope, call: Call) -> Code:
     """`t_relay()`: to whom is known from what came before it."""
     if scope.function.context == REPLY:
-        return scope.missing(text_of(call), "an answer goes where its request came from", CALLS)
+        return scope.missing(
+            text_of(call), "responses are routed by Via and cannot be relayed", CALLS
+        )
     _relay_to_address(scope, call)
     branch_routes(scope)
     where = sorted(map(str, scope.path.where))
@@ -168,7 +170,7 @@ def _remark_on_same_place(scope: Scope) -> None:
     """After a failure `t_relay()` alone goes where the last one went."""
     is_changed = any("host=" in getattr(node, "text", "") for node in scope.nodes)
     if scope.function.context == FAILURE and not is_changed:
-        scope.remark("t_relay() again goes to the same place there, here to the Request-URI", CALLS)
+        scope.remark("t_relay() reused the last destination; this uses the Request-URI", CALLS)
 
 
 def _relay_either_way(scope: Scope, where: list[str]) -> None:
@@ -256,7 +258,7 @@ def check_status(scope: Scope, call: Call) -> Code:
     """`t_check_status("486|408")`."""
     owner = {REPLY: "reply", FAILURE: "outcome"}.get(scope.function.context)
     if owner is None:
-        return scope.missing(text_of(call), "the outcome of relay()", CALLS)
+        return scope.missing(text_of(call), "use the outcome of await request.relay()", CALLS)
     if call.name == "t_check_status":
         return status_in(scope, f"{owner}.status", first(scope, call))
     if owner == "reply":
@@ -284,7 +286,7 @@ def choose_gateway(scope: Scope, call: Call) -> Code:
     if has_tried_all(scope, call):
         return FALSE
     if name in ("route_to_carrier", "route_to_gw"):
-        return scope.missing(text_of(call), "one by its name: routes() goes by the rules", CALLS)
+        return scope.missing(text_of(call), "routes() selects by dr_rules, not by name", CALLS)
     needed = ""  # a resource that the gateway has to have
     _name_group(scope, first(scope, call))
     if name.startswith("ds_"):
@@ -301,7 +303,9 @@ def choose_gateway(scope: Scope, call: Call) -> Code:
         if _is_first(scope):
             scope.keep(BALANCED).kinds.add(first(scope, call))
         if ";" in first(scope, call, 1):
-            return scope.missing(text_of(call), "relay_to(resource=) takes one", CALLS)
+            return scope.missing(
+                text_of(call), "relay_to(resource=) accepts only one resource", CALLS
+            )
         if len(call.arguments) > 1:
             needed = as_text_argument(as_bytes(argument(scope, call.arguments[1])))
     else:
@@ -327,12 +331,12 @@ def _stay_together(scope: Scope, call: Call, how: str) -> None:
     if how in ("9", "11"):
         scope.constants[BY_WEIGHT] = ""
     if how == "7":
-        scope.remark("relay_to(key=) with what the parameter hash_pvar names", CALLS)
+        scope.remark("pass the value of hash_pvar as relay_to(key=)", CALLS)
     key = HASHED.get(how, "")
     scope.keep(KEY).kinds.add(key)
     kept = scope.kept.get(KEY)
     if key and kept and len(kept.kinds) > 1:
-        scope.remark(f"{text_of(call)}: relay_to(key={key}) keeps them together", CALLS)
+        scope.remark(f"{text_of(call)}: use relay_to(key={key}) for the same affinity", CALLS)
 
 
 HASHED: Final = {
@@ -364,18 +368,20 @@ def next_gateway(scope: Scope, call: Call) -> Code:
 def from_gateway(scope: Scope, call: Call) -> Code:
     """Whether a gateway sent this; of which set cannot be told."""
     if scope.function.context == REPLY:
-        return scope.missing(text_of(call), "who has answered: reply.target", CALLS)
+        return scope.missing(text_of(call), "use reply.target for the source of a response", CALLS)
     if call.name == "goes_to_gw":
-        return scope.missing(text_of(call), "whether it goes to a gateway", SAFETY)
+        return scope.missing(
+            text_of(call), "the destination cannot be tested for being a gateway", SAFETY
+        )
     names_address = call.name in ("ds_is_in_list", "lb_is_destination", "dr_is_gw")
     if names_address and first(scope, call) not in ("$si", ""):
-        return scope.missing(text_of(call), "another address than the sender's", SAFETY)
+        return scope.missing(text_of(call), "only the source address can be checked", SAFETY)
     place = 2 if call.name in ("ds_is_in_list", "lb_is_destination") else 0
     group = first(scope, call, place)
     _name_group(scope, group)
     kept = scope.kept.get(GROUPS)
     if group not in ("", "-1") and kept and len(kept.kinds) > 1:
-        return scope.missing(text_of(call), "which set: say it in request.gateway.attrs", SAFETY)
+        return scope.missing(text_of(call), "tell the sets apart by request.gateway.attrs", SAFETY)
     return Code("request.gateway is not None", BOOL, COMPARED)
 
 
@@ -416,7 +422,7 @@ def next_hop(scope: Scope, call: Call) -> Code:
 
 def from_listener(scope: Scope, call: Call) -> Code:
     """`force_send_socket(udp:10.0.0.1:5060)`."""
-    scope.remark(f"{text_of(call)}: the listener that leads to the receiver is taken", COMFORT)
+    scope.remark(f"{text_of(call)}: sipherd picks the send socket by destination", COMFORT)
     return TRUE
 
 
@@ -431,7 +437,7 @@ def append_branch(scope: Scope, call: Call) -> Code:
     """`append_branch()` after a failure needs nothing; with a URI it is one more target."""
     if not call.arguments:
         return TRUE
-    return scope.missing(text_of(call), "one more of the targets that relay() gets", CALLS)
+    return scope.missing(text_of(call), "add the branch to the targets passed to relay()", CALLS)
 
 
 def timeouts(scope: Scope, call: Call) -> Code:
@@ -442,11 +448,11 @@ def timeouts(scope: Scope, call: Call) -> Code:
         if (text := first(scope, call, at)).isdigit() and int(text)
     ]
     if said:
-        scope.remark(f"request.relay({', '.join(said)}) after this", CALLS)
+        scope.remark(f"request.relay({', '.join(said)}) must be used for later relays", CALLS)
     return TRUE
 
 
 def gateway_login(scope: Scope, call: Call) -> Code:
     """`uac_auth()`: a gateway's username and password answer a challenge."""
-    scope.remark("give the gateway its username and password in sipherd.toml", CALLS)
+    scope.remark("set the gateway's username and password in sipherd.toml", CALLS)
     return FALSE

@@ -55,10 +55,10 @@ class Account:
 
 
 SAID: Final = {
-    "safety": "These guard something.",
-    "calls": "These change where calls go or what they carry.",
-    "records": "These keep or tell something.",
-    "comfort": "These are small.",
+    "safety": "security checks",
+    "calls": "routing and message content",
+    "records": "accounting, storage and events",
+    "comfort": "minor differences",
 }
 
 
@@ -102,5 +102,5 @@ def written(told: list[Told], blank: int, remarks: list[str]) -> str:
         for first, last, entry in rows:
             upto = f"-{last.number}" if last.number != first.number else ""
             out.append(f"  {first.place}{upto}  {entry.text}")
-    out += ["", f"{sum_of(told)}. Besides, {blank} are blank or comments.", ""]
+    out += ["", f"{sum_of(told)}. Another {blank} are blank or comments.", ""]
     return _SECRET.sub(r"\1***", "\n".join(out).lstrip("\n"))

@@ -199,22 +199,24 @@ def scenes(phones: Phones, numbers: list[str], methods: list[str]) -> list[Told]
     make, play = phones.request, phones.play
     play("OPTIONS to the server", make("OPTIONS", f"sip:{host}"))
     play("OPTIONS to a user", make("OPTIONS", f"sip:bob@{host}"))
-    play("a call to nobody", make("INVITE", f"sip:bob@{host}"))
-    play("a stranger who calls elsewhere", make("INVITE", "sip:x@example.org", EVE), EVE)
+    play("INVITE to an unregistered user", make("INVITE", f"sip:bob@{host}"))
+    play("INVITE from and to foreign domains", make("INVITE", "sip:x@example.org", EVE), EVE)
     play("Max-Forwards 0", make("MESSAGE", f"sip:bob@{host}", hops=0))
     scanner = make("OPTIONS", f"sip:100@{host}", EVE, "User-Agent: friendly-scanner")
-    play("a scanner", scanner, EVE)
+    play("OPTIONS from a scanner", scanner, EVE)
     account = f"sip:bob@{host}"
-    play("a phone registers", make("REGISTER", f"sip:{host}", BOB, "Expires: 600", to=account), BOB)
+    play(
+        "REGISTER of a phone", make("REGISTER", f"sip:{host}", BOB, "Expires: 600", to=account), BOB
+    )
     _calls(phones, play, make)
-    play("a call from outside", make("INVITE", f"sip:bob@{host}", EVE), EVE)
+    play("INVITE from a foreign domain", make("INVITE", f"sip:bob@{host}", EVE), EVE)
     for number in numbers:
-        play(f"a call to {number}", make("INVITE", f"sip:{number}@{host}"))
+        play(f"INVITE to {number}", make("INVITE", f"sip:{number}@{host}"))
     for method in methods:
         user = "alice" if method == "PUBLISH" else "bob"  # one speaks for oneself
         play(method, make(method, f"sip:{user}@{host}", ALICE, "Event: presence"))
     last = make("REGISTER", f"sip:{host}", BOB, "Expires: 0", to=account)
-    play("a phone leaves", last, BOB)
+    play("REGISTER with Expires 0", last, BOB)
     return phones.told
 
 
@@ -225,22 +227,22 @@ def _calls(
 ) -> None:
     """Answered, busy, cancelled."""
     uri = f"sip:bob@{phones.domain}"
-    for invite in invites(play("a call", make("INVITE", uri))):
-        phones.answer("it rings", invite, "180 Ringing")
-        answered = phones.answer("it is answered", invite, "200 OK")
+    for invite in invites(play("first call", make("INVITE", uri))):
+        phones.answer("180 to the first call", invite, "180 Ringing")
+        answered = phones.answer("200 to the first call", invite, "200 OK")
         for up in (parse(each.data) for each in answered if b" 200 " in each.data[:12]):
             phones.within("ACK", "ACK", up)
             for each in phones.within("BYE", "BYE", up):
                 message = parse(each.data)
                 if message.is_request:
-                    phones.answer("BYE is answered", message, "200 OK")
+                    phones.answer("200 to the BYE", message, "200 OK")
         break
-    for invite in invites(play("another call", make("INVITE", uri))):
-        phones.answer("busy", invite, "486 Busy Here")
+    for invite in invites(play("second call", make("INVITE", uri))):
+        phones.answer("486 to the second call", invite, "486 Busy Here")
         break
-    for invite in invites(play("a third call", make("INVITE", uri))):
-        phones.answer("it rings again", invite, "180 Ringing")
+    for invite in invites(play("third call", make("INVITE", uri))):
+        phones.answer("180 to the third call", invite, "180 Ringing")
         phones.cancel("CANCEL")
-        phones.answer("the called phone has stopped", invite, "487 Request Terminated")
+        phones.answer("487 to the third call", invite, "487 Request Terminated")
         break
-    play("a message", make("MESSAGE", uri))
+    play("MESSAGE to a user", make("MESSAGE", uri))

@@ -87,7 +87,7 @@ class Settings:
                     value = each.values[2] if len(each.values) > 2 else ""
                     self._one(f"{module}.{each.values[1]}", self.resolved(value))
             elif each.name.startswith("loadmodule") or each.name in ("mpath", "loadpath"):
-                self.mark(IDLE, "the core has what it needs")
+                self.mark(IDLE, "no modules need to be loaded")
             elif "." in each.name:
                 self._custom(each)
             else:
@@ -108,9 +108,9 @@ class Settings:
         module, _, parameter = name.partition(".")
         word = SET.get(name) or SET.get(f"*.{parameter}") or SET.get(f"{module}.*")
         if word is None or word.how == "nothing":
-            self.mark(IDLE, word.ours if word else "the core does without it")
+            self.mark(IDLE, word.ours if word else "not needed in sipherd")
         elif word.how == "missing" and re.fullmatch(r"(?:\[.*\])?(?:0|no|off|false)", value, re.I):
-            self.mark(IDLE, "it is off")
+            self.mark(IDLE, "disabled in the original")
         elif word.how == "missing":
             self.mark(DECIDE, f"{name}: {word.ours}", word.cost)
         else:
@@ -239,13 +239,13 @@ def _listener(made: Settings, word: Word, name: str, value: str) -> None:
     kind, host, port = (found[1] or "udp").lower(), found[2], found[3] or ""
     if kind in ("hep_udp", "hep_tcp", "bin", "sctp", "smpp", "msrp"):
         is_missed = kind in ("sctp", "msrp")
-        made.mark(DECIDE if is_missed else IDLE, f"{kind} is not spoken here", CALLS)
+        made.mark(DECIDE if is_missed else IDLE, f"{kind} is not a supported transport", CALLS)
         return
     if kind not in TRANSPORTS:
         kind, host, port = "udp", found[1] or host, host if found[1] and host.isdigit() else port
     outside = _OUTSIDE.search(value)
     if not _is_address(host):
-        made.mark(DECIDE, f"which address is {host or '*'}? sipherd wants it by number", CALLS)
+        made.mark(DECIDE, f"replace {host or '*'} with an IP address", CALLS)
         host = LOCAL
     port = port if port.isdigit() and 0 < int(port) < 65_536 else made.port(kind)
     address = f"{host}:{port}"
@@ -278,7 +278,7 @@ def _domain(made: Settings, word: Word, name: str, value: str) -> None:
         if re.fullmatch(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?", host):
             made.add("node", "domains", host)
         elif host:
-            made.mark(DECIDE, f"which domain is {host}?", CALLS)
+            made.mark(DECIDE, f"{host} is not a valid domain", CALLS)
 
 
 def _port(made: Settings, word: Word, name: str, value: str) -> None:
@@ -297,7 +297,7 @@ def _advertised(made: Settings, word: Word, name: str, value: str) -> None:
     elif _is_address(value):
         made.hosts.append(f"[{value.strip('[]')}]" if ":" in value else value)
     else:
-        made.mark(DECIDE, f"which address has {value}? sipherd wants it by number", CALLS)
+        made.mark(DECIDE, f"replace {value} with an IP address", CALLS)
 
 
 def _database(made: Settings, word: Word, name: str, value: str) -> None:
@@ -305,12 +305,12 @@ def _database(made: Settings, word: Word, name: str, value: str) -> None:
     url = re.sub(r"^\s*(?:\w+=>|\d+\s+)", "", value).strip()  # which of several it is
     scheme, _, path = url.partition("://")
     if path and scheme not in DATABASES:
-        made.mark(DECIDE, f"{name}: sipherd reads no {scheme} database", CALLS)
+        made.mark(DECIDE, f"{name}: {scheme} databases are not supported", CALLS)
         return
     url = f"sqlite:///{path}" if scheme == "sqlite" else url
     place = _place_of(url) if path else ""
     if not place:
-        made.mark(DECIDE, f"{name}: which host? Name the database in [storage] urls", CALLS)
+        made.mark(DECIDE, f"{name}: invalid host: set the database in [storage] urls", CALLS)
         return
     is_redis = scheme.startswith("redis")  # which keeps registrations, beside a database
     listed = [
@@ -319,7 +319,7 @@ def _database(made: Settings, word: Word, name: str, value: str) -> None:
     if not listed:
         made.add("storage", "urls", url)
     elif _place_of(listed[0]) != place:
-        text = f"{name}: another database than {_place_of(listed[0])}, and sipherd reads one"
+        text = f"{name}: differs from {_place_of(listed[0])}, but sipherd reads only one database"
         made.mark(DECIDE, text, CALLS)
 
 
@@ -412,18 +412,18 @@ def _engines(made: Settings, word: Word, name: str, value: str) -> None:
         if _is_address(host):
             made.add("media", "rtpengine", f"{host}:{port}{found[2] or ''}")
         else:
-            made.mark(DECIDE, f"which address has {host}? sipherd wants it by number", CALLS)
+            made.mark(DECIDE, f"replace {host} with an IP address", CALLS)
 
 
 def _rtpproxy(made: Settings, word: Word, name: str, value: str) -> None:
-    made.mark(DECIDE, "sipherd drives rtpengine, not rtpproxy: install it and name it here", CALLS)
+    made.mark(DECIDE, "rtpproxy is not supported: install rtpengine and configure it", CALLS)
 
 
 def _gateway_list(made: Settings, word: Word, name: str, value: str) -> None:
     """dispatcher.list: `1 sip:10.0.0.1:5060 flags priority attrs`."""
     path = made.file(value)
     if path is None:
-        why = "is not there: convert again with it beside the script"
+        why = "was not found: put it next to the script and convert again"
         made.mark(DECIDE, f"{Path(value).name} {why}", CALLS)
         return
     for row in read(path).split("\n"):
@@ -433,7 +433,7 @@ def _gateway_list(made: Settings, word: Word, name: str, value: str) -> None:
         try:
             checked_uri(words[1])
         except ValueError:
-            made.mark(DECIDE, f"{path.name}: {words[1]} is no address", CALLS)
+            made.mark(DECIDE, f"{path.name}: {words[1]} is not a valid address", CALLS)
             continue
         flags, priority, attributes, *_ = [*words[2:], "", "", ""]
         numbers = [int(each) if re.fullmatch(r"-?\d+", each) else 0 for each in (flags, priority)]
@@ -450,7 +450,7 @@ def _registrant(made: Settings, word: Word, name: str, value: str) -> None:
 def _table_name(made: Settings, word: Word, name: str, value: str) -> None:
     """sipherd knows tables by their usual names."""
     if value != word.ours.rpartition(" ")[2]:
-        text = f"{name}: sipherd reads {word.ours}, not {value}: make a view of that name"
+        text = f"{name}: sipherd reads {word.ours}, not {value}: create a view with that name"
         made.mark(DECIDE, text, CALLS)
 
 
@@ -486,7 +486,7 @@ def _tracing(made: Settings, word: Word, name: str, value: str) -> None:
     if found and _is_address(found[1]):
         made.put(word, f"{'tcp' if 'tcp' in value else 'udp'}:{found[1]}:{found[2]}", name)
     else:
-        made.mark(DECIDE, "which address gets the copies? sipherd wants it by number", RECORDS)
+        made.mark(DECIDE, "the HEP collector must be given as an IP address", RECORDS)
 
 
 def _certificate(made: Settings, word: Word, name: str, value: str) -> None:
@@ -494,14 +494,14 @@ def _certificate(made: Settings, word: Word, name: str, value: str) -> None:
     if found := made.file(path):
         made.put(word, str(found), name.replace(".", " "))
     else:
-        made.mark(DECIDE, f"{path} is not here: put it into [tls]", CALLS)
+        made.mark(DECIDE, f"{path} was not found: set it in [tls]", CALLS)
 
 
 def _tls_file(made: Settings, word: Word, name: str, value: str) -> None:
     """Kamailio's tls.cfg: what it says for servers, the default before the others."""
     path = made.file(value)
     if path is None:
-        why = "is not there: name the certificate in [tls]"
+        why = "was not found: set the certificate in [tls]"
         made.mark(DECIDE, f"{Path(value).name} {why}", CALLS)
         return
     servers = re.findall(r"(?ms)^\s*\[(?:server|srv|s):(.*?)(?=^\s*\[|\Z)", read(path))
@@ -524,7 +524,7 @@ def _tables(made: Settings, word: Word, name: str, value: str) -> None:
         made.constants[f"{table.strip()} begins with"] = str(int(first[1]))
     if "dbtable=" in rest:
         made.mark(
-            DECIDE, f"{table} is filled from a database: sipherd ctl table_set does it", CALLS
+            DECIDE, f"{table} was loaded from a database: fill it with sipherd ctl table_set", CALLS
         )
 
 

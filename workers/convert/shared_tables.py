@@ -55,15 +55,19 @@ def read_entry(scope: Scope, base: str, argument: str) -> Code:
     name, arrow, _ = argument.partition("=>")
     name = name.strip()
     if not arrow:
-        return scope.missing(f"${base}({argument})", "which table and key?", CALLS)
+        return scope.missing(
+            f"${base}({argument})", "the table or key could not be determined", CALLS
+        )
     if base == "shtcn":
-        return scope.missing(f"$shtcn({argument})", "how many records a table has", CALLS)
+        return scope.missing(
+            f"$shtcn({argument})", "a policy cannot count the records of a table", CALLS
+        )
     if _is_ban(scope, name):
         return NOTHING
     table, key = _table(scope, argument)
     if base in ("shtinc", "shtdec"):
         if scope.constants.get(f"{name} begins with") != "0":
-            text = f"${base}({name}=>...): a key that is missing counts from 0, not as nothing"
+            text = f"${base}({name}=>...): a missing key starts at 0 instead of staying null"
             scope.remark(text, CALLS)
         return Code(f"{table}.increment({key}{'' if base == 'shtinc' else ', -1'})", INT)
     first = scope.constants.get(f"{name} begins with", "")
@@ -102,7 +106,9 @@ def cache(scope: Scope, call: Call) -> Code:
     """`cache_store("local", "key", "value", 60)` and its like."""
     engine = first(scope, call)
     if not engine.startswith("local"):
-        return scope.missing(text_of(call), "a store that other programs may use", CALLS)
+        return scope.missing(
+            text_of(call), "an external cache that other programs may share", CALLS
+        )
     table = f"request.table({quoted(re.sub(r'[^a-zA-Z0-9]+', '_', engine))})"
     key = as_text_argument(as_bytes(said_by(scope, call.arguments[1])))
     if call.name == "cache_remove":
@@ -115,7 +121,7 @@ def cache(scope: Scope, call: Call) -> Code:
         step = f"-{by.within(ATOM)}" if call.name == "cache_sub" else by.text
         counted = f"{table}.increment({key}, {step})"
         if (life := first(scope, call, 3)) not in ("", "0"):
-            told = f"a count lasts as long as `seconds` of its table says, not {life} s"
+            told = f"the counter expires after its table's `seconds`, not after {life} s"
             scope.remark(f"{call.name}(): {told}", CALLS)
         if len(call.arguments) > 4:
             give(scope, first(scope, call, 4), Code(counted, INT))

@@ -118,7 +118,7 @@ def _is_up(world: World, domain: str, process: subprocess.Popen[bytes]) -> bool:
 def _last_words(log: Path) -> str:
     lines = log.read_text("utf-8", "replace").splitlines()
     errors = [line for line in lines if "ERROR" in line or "CRITICAL" in line] or lines
-    return " / ".join(errors[:3])[:500] or "it ended without a word"
+    return " / ".join(errors[:3])[:500] or "it exited without a message"
 
 
 def main() -> None:

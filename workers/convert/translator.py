@@ -150,8 +150,8 @@ class Translator(Scope):
         )
         if block.failure:
             self.row = block.failure.row
-            self.account.mark(self.row, self.row, DECIDE, f"cannot be read: {block.failure.why}")
-            return Known([Line(self.refusal(f"cannot be read: {block.failure.why}"))], {"return"})
+            self.account.mark(self.row, self.row, DECIDE, f"syntax error: {block.failure.why}")
+            return Known([Line(self.refusal(f"syntax error: {block.failure.why}"))], {"return"})
         self.returning = Path({})
         nodes = neat(self.block(self._returning(key, block.body)))
         self._unrefused()
@@ -217,7 +217,7 @@ class Translator(Scope):
             block.first,
             block.last,
             CARRIED if line else IDLE,
-            "every call is anchored" if line else "it only writes to the log",
+            "media is always anchored" if line else "only writes to the log",
         )
         return Known(
             [Line(line)] if line else [],
@@ -260,7 +260,7 @@ class Translator(Scope):
             self.above, self.rest = statements[:at], statements[at + 1 :]
             if not self.path:
                 rest = statements[at:]
-                self.account.mark(rest[0].first, rest[-1].last, IDLE, "is never reached")
+                self.account.mark(rest[0].first, rest[-1].last, IDLE, "unreachable")
                 break
             self.statement(statement)
         for choice in self.choices:
@@ -276,7 +276,11 @@ class Translator(Scope):
         self.row, self.last_row, self.rc = statement.first, statement.last, None
         _STATEMENTS[type(statement)](self, statement, rc)  # type: ignore[operator]
         if [*map(id, self.nodes)] == [*map(id, before)]:
-            text = "the core does it" if isinstance(statement, Action | If) else "nobody needs it"
+            text = (
+                "handled by the core"
+                if isinstance(statement, Action | If)
+                else "the result is never used"
+            )
             self.account.mark(statement.first, statement.last, IDLE, text)
         elif statement.comments:  # the line may have taken the place of the one before
             node = self.nodes[min(len(before), len(self.nodes) - 1)]
@@ -304,7 +308,7 @@ class Translator(Scope):
             if code != FALSE:
                 self._go_on_unfound(value, before)
         if not is_asked and code.text.endswith(" is not None") and self._is_proof(value):
-            self.remark("nothing asks whether the password is right, so everybody passes", SAFETY)
+            self.remark("the authentication result is ignored, so every request passes", SAFETY)
             return
         if not is_asked or "missing(" in code.text:
             self.effect(code)
@@ -328,7 +332,7 @@ class Translator(Scope):
         path = self.path.copy()
         self.fork(opposite(code), [Leave("exit")], [])
         self.path = path
-        self.account.mark(self.row, self.last_row, CARRIED, "authorize() answers who is refused")
+        self.account.mark(self.row, self.last_row, CARRIED, "authorize() sends the rejection")
         return Code("1", INT)
 
     def _is_proof(self, value: Expression) -> bool:
@@ -344,7 +348,7 @@ class Translator(Scope):
         back = ("return", "break") if is_forgotten else ()
         jumps = [each for each in self.rest if isinstance(each, Jump)]
         if all(each.kind in back and not self._is_zero(each.value) for each in jumps):
-            self.account.mark(self.row, self.last_row, CARRIED, "nobody gets further than this")
+            self.account.mark(self.row, self.last_row, CARRIED, "processing ends here")
             self.exit()
 
     def _if(self, statement: If, rc: Code | None) -> None:
@@ -352,7 +356,7 @@ class Translator(Scope):
         if self._arms_by_default(statement):
             return
         if asks_for_nat(test) and self._guards_media(statement):
-            self._folded([statement], "every call is anchored, behind a NAT or not")
+            self._folded([statement], "media is anchored for every call, with or without NAT")
             self.nodes += neat(self.block(with_media(statement)))
             return
         if self._is_choice(test):
@@ -417,9 +421,9 @@ class Translator(Scope):
     def _never_taken(self, statement: If, code: Code, then: Nodes, other: Nodes) -> None:
         """Say so of the way that a known condition leaves out."""
         if code == FALSE and not then:
-            self._folded(statement.then, "never happens here, or the core does it")
+            self._folded(statement.then, "unreachable, or handled by the core")
         if code == TRUE and not other:
-            self._folded(statement.other, "the core does it")
+            self._folded(statement.other, "handled by the core")
 
     def _read_so_far(self) -> set[str]:
         """The variables that this function has read."""
@@ -504,7 +508,7 @@ class Translator(Scope):
         self.path.change(acted=True)
         nodes = neat(self.block(statements))
         if self.path:
-            self.account.mark(self.row, self.row, CARRIED, "nobody gets further than this")
+            self.account.mark(self.row, self.row, CARRIED, "processing ends here")
             nodes.append(Leave("exit"))
             self.path = Path({})
         return nodes
@@ -656,7 +660,7 @@ class Translator(Scope):
         if len(self.nodes) == nodes and not (code == TRUE and has_call(test)):
             return code
         del self.nodes[nodes:]
-        return self.missing(text_of(test), "ask it within the loop, each time")
+        return self.missing(text_of(test), "evaluate this condition inside the loop")
 
     def _switch(self, statement: Switch, rc: Code | None) -> None:
         """Cases as a chain of conditions."""
@@ -722,7 +726,7 @@ class Translator(Scope):
         """The script ends; a caller whom nobody has answered gets nothing."""
         if self._is_for_a_branch():
             if drops:
-                self.effect(self.missing("drop", "a branch that is left out", CALLS))
+                self.effect(self.missing("drop", "single branches cannot be dropped", CALLS))
             self.returning = self.returning.joined(self.path)
             self.nodes.append(Leave("return"))
             self.path = Path({})

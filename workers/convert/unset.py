@@ -83,7 +83,7 @@ def as_compared(scope: Scope, value: Binary, code: Code) -> Code:
     if said is None:
         return code
     if isinstance(said, int) and _is_text(scope, left):
-        told = "is a text there, and no comparison with a number has been true"
+        told = "is a string in the original, so comparing it with a number was never true"
         scope.remark(f"{left.text} {told}", CALLS)
     if code in (TRUE, FALSE) or not may_be_unset(scope, left):
         return code
@@ -99,7 +99,7 @@ def as_compared(scope: Scope, value: Binary, code: Code) -> Code:
     if ".named(" in there.text:
         one = there.text if there.text.endswith("]") else f"{there.text}[:1]"
         return Code(f'{one} == [b""]', BOOL, COMPARED)
-    scope.remark(f"{text_of(value)} has never been true: what is missing is NULL there", CALLS)
+    scope.remark(f"{text_of(value)} was never true: a missing value is NULL there", CALLS)
     return FALSE
 
 
@@ -127,7 +127,7 @@ def remark_on_sum(scope: Scope, value: Binary) -> None:
     assert isinstance(first, Variable)
     named = parts(first.text)
     if named.base not in OWN or not scope.is_shared(name_in(scope, named)):
-        text = f"without {first.text} this line does nothing there; here it counts as 0"
+        text = f"if {first.text} is unset, the original skips this line; here it counts as 0"
         scope.remark(text, COMFORT)
 
 
@@ -137,7 +137,7 @@ def remark_on_zero(scope: Scope, value: Binary, first: Expression) -> None:
     if not named or named.base != "var" or named.changes or not may_be_unset(scope, first):
         return
     if not scope.is_shared(name_in(scope, named)):
-        told = f"without a value {text_of(first)} is 0 there, and the other side a number as well"
+        told = f"if unset, {text_of(first)} is 0 in the original and the comparison is numeric"
         scope.remark(f"{text_of(value)}: {told}", CALLS)
 
 

@@ -147,7 +147,7 @@ def read(scope: Scope, text: str) -> Code:
         except (IndexError, ValueError):  # such as {s.substr,a,1}
             made = None
         if made is None:
-            return scope.missing(text, f"the transformation {{{change}}}")
+            return scope.missing(text, f"unsupported transformation {{{change}}}")
         code = made
     return code
 
@@ -162,9 +162,9 @@ def _read(scope: Scope, text: str, named: Named) -> Code:
     if base in OWN:
         if "$" in named.argument:
             scope.read(name_in(scope, named))
-            return scope.missing(text, "a name that another variable says")
+            return scope.missing(text, "variable names computed at run time are not supported")
         if named.place and not named.place.startswith("=>") and named.place not in ("0", "*"):
-            return scope.missing(text, "values that lie one above another")
+            return scope.missing(text, "indexed (stacked) values are not supported")
         name = name_in(scope, named)
         if base == "uac_req":  # then its line cannot go into that of send_request()
             scope.keep(f"asked {name}").kinds.add(base)
@@ -177,28 +177,28 @@ def _read(scope: Scope, text: str, named: Named) -> Code:
         if scope.is_never_written(name):
             scope.read(name)
             if base != "var" or f"given {name}" in scope.constants:
-                return scope.missing(text, "nothing in this script sets it", CALLS)
+                return scope.missing(text, "it is never set in this script", CALLS)
             scope.function.initial[name] = "0"  # which every $var() is at first
             return Code(name, INT)
         return scope.read(name, is_zero=base == "var" and KAMAILIO in scope.constants)
     if base in ONLY_THERE:
-        scope.remark(f"{text}: here it only says whether there is one", CALLS)
+        scope.remark(f"{text}: only its presence is converted, not its value", CALLS)
     if base in _READERS:
         return _READERS[base](scope, named)
     word = READ.get(base)
     if word is None or word.how == "-":
-        return scope.missing(text, "an unknown variable")
+        return scope.missing(text, "unknown variable")
     if "outcome." in word.ours and scope.function.context == REQUEST:
-        return scope.missing(text, "an answer, where there is none yet")
+        return scope.missing(text, "no response exists at this point")
     is_changed_later = scope.constants.keys() & {CHANGES_URI, REWRITES_URI}
     if base in OF_URI and base != "rU" and is_changed_later and "gateways" in scope.path.where:
-        scope.remark(f"{text} without the gateway, which relay_to() puts there later", CALLS)
+        scope.remark(f"{text} lacks the gateway's address, which relay_to() sets later", CALLS)
     if base in OF_URI and "targets" in scope.path.uris:
         part, now = OF_URI[base], uri_now(scope)
         text = f"parse_uri({now}){part}" if part else now
         return Code(_as_told(scope, _USUAL.get(base, "{}").format(text)), word.how)
     if scope.function.context == REPLY and word.ours in _OF_SENDER:
-        return scope.missing(text, "who has answered: reply.target")
+        return scope.missing(text, "use reply.target for the source of a response")
     return _in_context(scope, Code(_as_told(scope, word.ours), word.how, _level(word.ours)))
 
 
@@ -261,7 +261,7 @@ def _in_context(scope: Scope, code: Code) -> Code:
 def _header(scope: Scope, named: Named) -> Code:
     name = named.argument.strip("\"'")
     if "$" in name:
-        return scope.missing(f"$hdr({name})", "a header whose name is not fixed")
+        return scope.missing(f"$hdr({name})", "the header name must be a constant")
     if named.base != "hdr":
         return _in_context(scope, Code(f"len(request.message.named({quoted(name)}))", INT))
     if named.place in ("", "0"):
@@ -287,7 +287,7 @@ def _answer(scope: Scope, named: Named) -> Code:
         return Code(f"len({found}.rows)", INT)
     cell = re.fullmatch(r"\[(\d+|\$var\(\w+\)),\s*(\d+)\]", what)
     if not cell:
-        return scope.missing(f"$dbr({named.argument})", "answer.rows has each row by columns")
+        return scope.missing(f"$dbr({named.argument})", "use answer.rows, a dict for each row")
     names = scope.constants.get(f"columns of {result}", "").split()
     if cell[1] == "0" and int(cell[2]) < len(names):
         return Code(f'({found}.first.get({quoted(names[int(cell[2])])}) or b"")', BYTES)
@@ -335,15 +335,17 @@ def _socket_in(scope: Scope, named: Named) -> Code:
     if named.argument == "proto":
         return read(scope, "$proto")
     if named.argument not in ("ip", "port"):
-        return scope.missing(f"$socket_in({named.argument})", "LISTENERS has address and port")
+        return scope.missing(
+            f"$socket_in({named.argument})", "LISTENERS only has the address and port"
+        )
     return _listener(scope, named._replace(base={"port": "Rp"}.get(named.argument, "Ri")))
 
 
 def _rc(scope: Scope, named: Named) -> Code:
     if scope.rc is None and scope.nodes and "raise Not" in getattr(scope.nodes[-1], "text", ""):
-        return Code('missing("what the call before would have returned")', ANY)
+        return Code('missing("the result of the previous, unconverted function")', ANY)
     if scope.rc is None:
-        return scope.missing("$rc", "what the call before has returned")
+        return scope.missing("$rc", "the previous function's return code is not available")
     return scope.rc
 
 
@@ -354,7 +356,7 @@ def _user(scope: Scope, named: Named) -> Code:
         return Code(f"user.{name}", BYTES)
     if name == "name":
         return Code("claimed_user(request)", BYTES)
-    scope.remark(f"${named.base} is empty here: it is user.realm, after authorize()", CALLS)
+    scope.remark(f"${named.base} is empty here: use user.realm after authorize()", CALLS)
     return literal("")
 
 
@@ -385,7 +387,9 @@ def _dialog_state(scope: Scope, named: Named) -> Code:
 
 def _listener(scope: Scope, named: Named) -> Code:
     if scope.function.context == REPLY:
-        return scope.missing(f"${named.base}", "by which listener an answer came")
+        return scope.missing(
+            f"${named.base}", "the receiving socket of a response is not available"
+        )
     place = {"Rp": 1, "RAp": 1, "Rn": 2}.get(named.base, 0)
     return Code(f"LISTENERS[request.listener][{place}]", INT if place == 1 else BYTES)
 
@@ -394,7 +398,7 @@ def _setting(scope: Scope, named: Named) -> Code:
     """`$sel(cfg_get.pstn.gw_ip)`: a value that stands at the top of the script."""
     name = named.argument.removeprefix("cfg_get.").replace(".", "_").upper()
     if not named.argument.startswith("cfg_get."):
-        return scope.missing(f"$sel({named.argument})", "an unknown selection")
+        return scope.missing(f"$sel({named.argument})", "unknown select")
     return Code(name, BYTES) if name in scope.constants else literal("")
 
 
@@ -411,7 +415,7 @@ def _formatted(scope: Scope, named: Named) -> Code:
 
 def _next_hop(scope: Scope, named: Named) -> Code:
     if scope.path.where != {"next_hop"}:
-        return scope.missing(f"${named.base}", "where it goes is found by relay()")
+        return scope.missing(f"${named.base}", "the destination is resolved later, by relay()")
     code = scope.read("next_hop")
     part = {"dd": "host", "dp": "port"}.get(named.base)
     if part is None:
@@ -421,7 +425,7 @@ def _next_hop(scope: Scope, named: Named) -> Code:
 
 def _contact(scope: Scope, named: Named) -> Code:
     if named.argument != "uri":
-        return scope.missing(f"$ct.fields({named.argument})", "parse_contacts() has each part")
+        return scope.missing(f"$ct.fields({named.argument})", "use parse_contacts() for this field")
     return _in_context(scope, Code("contact(request)", BYTES))
 
 
@@ -472,7 +476,7 @@ def shows_nothing(scope: Scope, text: str) -> None:
     """Within a text, a number that nothing has set leaves no trace, not even a 0."""
     named = parts(text)
     if named.changes[-1:] == ("s.int",) and may_miss(_read(scope, text, named)):
-        scope.remark(f"without a value {text} leaves no trace there, and here a 0", COMFORT)
+        scope.remark(f"if unset, {text} expands to nothing in the original, but to 0 here", COMFORT)
     if named.base not in OWN or (named.base == "var" and KAMAILIO in scope.constants):
         return
     name = name_in(scope, named)

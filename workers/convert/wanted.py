@@ -21,7 +21,7 @@ def complete(made: Settings, policy: str, notes: Container[str] = ()) -> None:
     _without_certificate(made)
     made.put("[routing] script", "routing.py")
     _order(made)
-    made.put("[registrar] short_expires", "raise", "as the old server does")
+    made.put("[registrar] short_expires", "raise", "same as the original server")
     _gateways(made, policy, REWRITES_URI in notes)
     _listed(made, notes)
     _beside_redis(made)
@@ -103,7 +103,7 @@ def _gateways(made: Settings, policy: str, rewrites_uri: bool) -> None:
         and not made.value("storage", "urls")
     ):
         made.add(
-            "storage", "urls", "sqlite:///sipherd.db", "make its tables with `sipherd db create`"
+            "storage", "urls", "sqlite:///sipherd.db", "create its tables with `sipherd db create`"
         )
 
 

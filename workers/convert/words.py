@@ -119,7 +119,7 @@ request.anchor_media(), once | own
     rtp_relay_engage rtpproxy_engage
 request.anchor_media(record=True) | own
     start_recording rtpproxy_start_recording rtpengine_start_recording
-the core does it, once the call is anchored | done
+handled by the core once media is anchored | done
     rtpengine_answer rtpproxy_answer rtpengine_delete rtpproxy_unforce rtpproxy_destroy
     unforce_rtp_proxy rtpproxy_unforce_all rtpengine_delete_all fix_nated_sdp
     stop_recording rtpproxy_stop_recording
@@ -127,7 +127,7 @@ request.anchor_media(engines=1) | own
     set_rtpengine_set rtpengine_use_set set_rtp_proxy_set
 request.last_hop | own
     mf_process_maxfwd_header is_maxfwd_lt
-the core does it, or nothing is needed | done
+handled by the core, or not needed | done
     sanity_check sipmsg_validate t_newtran t_release set_reply_close set_reply_no_connect
     set_forward_no_connect set_forward_close force_tcp_alias
     consume_credentials ws_handle_handshake script_trace setdebug resetdebug remove_record_route
@@ -150,7 +150,7 @@ await request.authorize() | own
     proxy_authenticate auth_authenticate
 authorize() has asked already | own
     www_challenge proxy_challenge auth_challenge
-request.challenge() writes it | missing calls
+use request.challenge(), which builds the header | missing calls
     auth_get_www_authenticate
 authorize() looks for them | own
     has_credentials
@@ -160,7 +160,7 @@ request.create_dialog("B") | own
     create_dialog dlg_manage
 request.create_dialog(flags, tag=) | done
     set_dlg_flag reset_dlg_flag dlg_setflag dlg_resetflag dlg_set_ruri dlg_reset_property
-request.create_dialog("Pp") asks both sides | remark comfort
+use request.create_dialog("Pp") to ping both sides | remark comfort
     dlg_set_property
 request.create_dialog(tag=) | remark calls
     set_dlg_sharing_tag
@@ -186,13 +186,13 @@ request.dialog.variable(name) | own
     fetch_dlg_value
 [dialog] cdr_file, cdr_tables, cdr_variables | done
     do_accounting acc_db_request acc_log_request acc_new_leg acc_evi_request acc_request cdr
-a record of every call that is tracked, in files and tables | remark records
+sipherd writes a CDR for every tracked call, to files and SQL tables | remark records
     acc_rad_request acc_diam_request drop_accounting
 request.change_from(display=, uri=) | own
     uac_replace_from
 request.change_to(display=, uri=) | own
     uac_replace_to
-the core does it | done
+handled by the core | done
     uac_restore_from uac_restore_to
 username, password of a gateway | own
     uac_auth uac_auth_mode
@@ -216,7 +216,7 @@ request.check_source_address(group), request.source_group | own
     allow_source_address_group allow_trusted get_source_group
 await request.alias_lookup() | own
     alias_db_lookup
-await request.alias_lookup() puts it into the Request-URI | missing calls
+use await request.alias_lookup(), which rewrites the Request-URI | missing calls
     alias_db_find
 [flood] enabled = true | done
     pike_check_req
@@ -224,7 +224,7 @@ request.pipe(name, limit) | own
     rl_check rl_check_pipe
 await request.relay_to("dispatcher:1") | own
     ds_select_dst ds_select_domain ds_select load_balance lb_start
-one set after another: await request.relay_to() for each | missing calls
+call await request.relay_to() for each set in turn | missing calls
     ds_select_routes
 relay_to(try_next=) | own
     ds_next_dst ds_next_domain lb_next use_next_gw next_gw next_routing
@@ -251,7 +251,7 @@ Python forgets by itself | done
     sql_result_free
 a variable without a value | own
     avp_delete pv_unset
-None for each variable of it | missing calls
+set each of its variables to None | missing calls
     pv_xavp_rm xavp_rm xavu_rm
 await request.sql_query("SELECT ...") | own
     db_does_uri_exist does_uri_exist is_subscriber
@@ -261,9 +261,9 @@ await request.sql_query("SELECT grp ...") | missing calls
     db_get_user_group
 json.dumps(value) | missing calls
     jansson_set jansson_append
-await request.http_get(url) with the whole address | missing calls
+use await request.http_get(url) with the full URL | missing calls
     http_connect http_client_request
-parameters of the Request-URI: target_for(uri) | missing calls
+set Request-URI parameters with target_for(uri) | missing calls
     add_uri_param del_uri_param uri_param uri_param_rm uri_param_add ruri_has_param
     ruri_add_param ruri_del_param
 await request.http_get(url) | own
@@ -278,7 +278,7 @@ Python | own
     strempty strcmp starts_with str_equal
 re.search(pattern, text) | own
     pcre_match regex_match search search_body
-patterns of a file: write them into the policy | missing safety
+copy the patterns from the file into the policy | missing safety
     allow_uri pcre_match_group
 ipaddress.ip_address(text) | own
     is_ip is_ipv4 is_ipv6 is_ip_rfc1918 is_rfc1918 is_in_subnet is_pure_ip is_ip_type
@@ -288,7 +288,7 @@ a function that is there | own
     route_exists check_route_exists route_if_exists
 await request.sleep(seconds) | own
     usleep sleep async_sleep ratelimit_sleep
-await request.watch() for busy lamps | own
+await request.watch() for BLF | own
     handle_publish handle_subscribe pres_refresh_watchers pres_update_watchers
     rls_handle_subscribe rls_handle_notify pua_update_contact
 create_dialog("Pp") asks both sides | never
@@ -296,26 +296,26 @@ create_dialog("Pp") asks both sides | never
 [cluster] | done
     cluster_broadcast_req dmq_handle_message sip_replicate t_replicate
     dmq_process_message
-a group of the table `address` for our own nodes | missing safety
+list the cluster's nodes in a group of the table `address` | missing safety
     cluster_check_addr
-[push] wakes phones, and relay() waits for them | missing calls
+configure [push]: relay() then sends push notifications and waits for the phones | missing calls
     ts_store ts_append ts_append_to t_suspend t_continue t_wait_for_new_branches
     t_inject_branches wait_for_event
 request.check_source_address(group) | missing safety
     allow_routing allow_register allow_refer_to
 async def find_password(server, name, realm) | own
     pv_auth_check pv_www_authorize pv_proxy_authorize pv_www_authenticate pv_proxy_authenticate
-a password that the script brings | missing safety
+external authentication is not converted: write find_password() | missing safety
     ldap_search ldap_result radius_send_auth
     aka_www_authorize radius_www_authorize radius_proxy_authorize
-lists in the script | missing safety
+implement the allow or deny lists in the policy | missing safety
     check_user_blacklist check_blacklist check_user_whitelist check_whitelist
     check_global_blacklist check_fraud secf_check_ip secf_check_ua secf_check_from_hdr
     secf_check_to_hdr secf_check_contact_hdr secf_check_dst secf_check_sqli_all
     secf_check_country
-the country of an address: the package maxminddb | missing safety
+use the Python package maxminddb for GeoIP lookups | missing safety
     mmg_lookup geoip2_match
-STIR/SHAKEN | missing safety
+STIR/SHAKEN is not supported | missing safety
     stir_shaken_auth stir_shaken_verify stirshaken_add_identity_with_key
     stirshaken_check_identity secsipid_add_identity secsipid_check_identity
     stirshaken_add_identity stirshaken_check_identity_with_cert
@@ -325,15 +325,15 @@ request.table("name").get(key), set, increment, remove | own
     cache_store cache_fetch cache_remove cache_add cache_sub cache_counter_fetch
 increment() and setdefault() are one step for all workers | done
     sht_lock sht_unlock lock unlock
-request.table("name") knows single keys | missing calls
+request.table("name") only supports access by key | missing calls
     cache_raw_query redis_cmd redis_free sht_rm_name_re sht_rm_name sht_rm_value_re
     sht_iterator_next sht_iterator_start sht_iterator_end sht_match_name sht_has_name
     sht_match_str_value
 await request.sql_execute("INSERT ...", name=value) | missing records
     avp_db_store avp_db_delete avp_db_load
-a program: ask a web server instead | missing calls
+a policy cannot run programs: call an HTTP service instead | missing calls
     exec exec_avp exec_msg exec_dset exec_cmd
-a program: write it in the policy | missing calls
+port the embedded script to the policy | missing calls
     lua_run lua_exec lua_runstring perl_exec perl_exec_simple python_exec app_python3_exec
     jsdt_exec
 request.hide() | own
@@ -342,14 +342,14 @@ request.stand_between() | own
     b2b_init_request
 request.add_path() | own
     add_path add_path_received mid_registrar_save
-standing before another registrar | missing calls
+this mid-registrar feature is not supported | missing calls
     mid_registrar_lookup contact_param_encode
     contact_param_decode contact_param_decode_ruri contact_param_rm pcscf_save
 request.translate(number, plan=1) | own
     dp_translate dp_match dp_replace dp_apply_policy
 await request.sql_query() and request.change_uri(user=) for short numbers | missing calls
     sd_lookup speed_dial_lookup
-text and codecs of a message | missing calls
+edit the message in Python: replace_header(), replace_body() | missing calls
     subst subst_body subst_hf subst_uri subst_user replace_body
     replace_body_all add_body codec_delete codec_delete_except_re
     sdp_remove_codecs_by_name sdp_remove_codecs_by_id sdp_keep_codecs_by_name
@@ -360,23 +360,23 @@ request.send_request("NOTIFY", uri, headers=, body=) | own
     uac_req_send
 request.replace_body(body, content_type) | own
     set_body remove_body strip_body
-requests of our own in a call | missing calls
+a policy cannot send in-dialog requests of its own | missing calls
     t_uac_send dlg_bye dlg_terminate dlg_end_dlg dlg_req_within dlg_send_sequential
     t_cancel_branches uac_reg_request_to
 request.count("name") | own comfort
     update_stat reset_stat
-another status of an answer on its way | missing comfort
+the status of a relayed response cannot be changed | missing comfort
     change_reply_status set_reason t_set_reason
-the command ul_rm | missing calls
+use the command ul_rm | missing calls
     unregister ul_rm reg_free_contacts reg_send_reply_contacts
 request.remove_header(name) for each name | missing safety
     remove_hf_re remove_hf_re_pv remove_hf_glob remove_hf_exp remove_hf_match remove_hf_exp_pv
     keep_hf keep_hf_re
-ENUM | missing calls
+ENUM and DNS queries are not supported | missing calls
     enum_query enum_pv_query isn_query dns_query
-headers of questions to web servers | missing calls
+HTTP requests cannot carry custom headers | missing calls
     rest_append_hf http_append_hf
-[gateways] with dr_rules | missing calls
+use [gateways] with dr_rules | missing calls
     lcr_load load_contacts cr_route cr_next_domain carrier prefix2domain trie_match pdt pl_check
     mt_match
 """
@@ -561,13 +561,13 @@ SETTINGS: Final = """
     tls.private_key tls_mgm.private_key tls_private_key
 [tls] | tls_file
     tls.config
-a table that all workers share | tables
+[tables.NAME] | tables
     htable.htable
-username, password of a gateway | missing calls
+set username and password on the gateway | missing calls
     uac_auth.credential uac.credential
 [gateways.registrant] table | registrant
     uac_registrant.db_url
-register_seconds and aor of a gateway | missing calls
+set register_seconds and aor on the gateway | missing calls
     uac.reg_db_url
 the table dispatcher | table_name
     dispatcher.table_name
@@ -592,11 +592,11 @@ request.peer_names, with [tls] client_ca | missing safety
     clusterer.* dmq.*
 [push] | missing calls
     registrar.pn_enable
-on_request() gets requests within a call as well | missing calls
+on_request() also receives in-dialog requests | missing calls
     script_helper.sequential_route
 request.create_dialog() | dialog_flag
     dialog.dlg_flag
-@every(seconds), where the route needs no message | missing records
+use @every(seconds) if the route needs no SIP message | missing records
     rtimer.exec rtimer.timer
 [registrar] path_mode | nothing
     registrar.received_avp registrar.path_mode registrar.use_path registrar.path_use_received
@@ -604,7 +604,7 @@ sipherd ctl, [control] | nothing
     mi_fifo.* ctl.* jsonrpcs.* mi_datagram.* mi_http.* mi_json.* httpd.* xhttp.* xmlrpc.*
 request.hide() | nothing
     topology_hiding.* topoh.* topos.*
-await request.watch() for busy lamps | nothing
+await request.watch() for BLF | nothing
     presence.* presence_xml.* xcap.* pua.* rls.*
 """
 

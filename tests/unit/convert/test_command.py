@@ -29,11 +29,11 @@ def test_what_has_come_of_it_is_printed(tmp_path, capsys):
         capsys.readouterr().out
         == f"""\
 4 lines: 3 carried over, 0 nothing to do, 1 to decide.
-New: whoever brings a Route to another server is refused. The old one paid no heed to it.
-Put this server's address into sipherd.toml, [listen]: the script has none, and no phone reaches \
-127.0.0.1.
-Requests that come to something which sipherd does not have get 500 until you decide.
-{folder}/convert.txt begins with what is for you to decide.
+Changed: initial requests with a preloaded Route are rejected. The original did not check.
+Set this server's address in [listen] of sipherd.toml: the script names none, and phones cannot \
+reach 127.0.0.1.
+Requests that reach an unconverted statement get a 500 response until you rewrite it.
+{folder}/convert.txt lists the lines that need your decision first.
 Then: sipherd check -c {folder}/sipherd.toml
 """
     )
@@ -48,13 +48,13 @@ def test_what_an_included_file_hides_stays_hidden_and_can_be_worked_on(tmp_path,
     (tmp_path / "x.cfg").write_text('include_file "local.cfg"\n' + ROUTE.format("t_relay();"))
     command.run(tmp_path / "x.cfg", tmp_path / "new", [])
     assert (tmp_path / "new/sipherd.toml").stat().st_mode & 0o777 == 0o600
-    assert "for you to decide" not in capsys.readouterr().out
+    assert "need your decision" not in capsys.readouterr().out
 
 
 def test_nothing_is_written_over(tmp_path):
     (tmp_path / "x.cfg").write_text(ROUTE.format("t_relay();"))
     (tmp_path / "test_routing.py").write_text("mine")
-    with pytest.raises(SipherdError, match=r"test_routing\.py is there already: name another"):
+    with pytest.raises(SipherdError, match=r"test_routing\.py already exists: choose another"):
         command.run(tmp_path / "x.cfg", tmp_path, [])
     assert {path.name for path in tmp_path.iterdir()} == {"x.cfg", "test_routing.py"}
 
@@ -76,15 +76,15 @@ def test_a_value_from_the_command_line_keeps_its_bytes(tmp_path):
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        (None, "x.cfg is no file: name opensips.cfg or kamailio.cfg"),
+        (None, "x.cfg is not a file: give the path of opensips.cfg or kamailio.cfg"),
         (
             "route[X] { exit; }\nonreply_route { exit; }\n",
-            "x.cfg has no main route: name the file that includes it",
+            "x.cfg has no main route: convert the file that includes it",
         ),
         (
             '# a page\f\n  loadmodule "app_python3.so" \n',
-            'x.cfg:2: the routes are a program of their own: loadmodule "app_python3.so". '
-            "Only those in Kamailio's own language can be converted",
+            'x.cfg:2: the routing logic is in an external script: loadmodule "app_python3.so". '
+            "Only Kamailio's native language can be converted",
         ),
         ("dnl\ndefine(`A', `1\n", "x.cfg: m4:x.cfg:2: ERROR: end of file in string"),
     ],
@@ -99,13 +99,13 @@ def test_what_cannot_be_converted_is_named(tmp_path, text, said):
 
 
 def test_a_folder_is_no_script(tmp_path):
-    with pytest.raises(SipherdError, match="is no file"):
+    with pytest.raises(SipherdError, match="is not a file"):
         command.run(tmp_path, tmp_path / "new", [])
 
 
 def test_m4_is_given_up_when_it_does_not_end(tmp_path, monkeypatch):
     monkeypatch.setattr(reading, "M4_SECONDS", 0.01)
-    with pytest.raises(SipherdError, match="m4 does not come to an end"):
+    with pytest.raises(SipherdError, match="m4 timed out"):
         made_of(tmp_path, "define(`A', `A')A\n")
 
 
@@ -121,14 +121,14 @@ def test_any_byte_is_read_and_only_line_ends_end_lines(tmp_path, head):
 def test_a_script_has_an_end(tmp_path):
     with (tmp_path / "x.cfg").open("wb") as file:
         file.truncate(MOST_BYTES + 1)
-    with pytest.raises(SipherdError, match="a script has at most 16 MiB"):
+    with pytest.raises(SipherdError, match="a script may not exceed 16 MiB"):
         command.run(tmp_path / "x.cfg", tmp_path / "new", [])
 
 
 def test_a_file_that_includes_itself(tmp_path):
     made = made_of(tmp_path, 'include_file "x.cfg"\n' + ROUTE.format("t_relay();"), "x.cfg")
     (decision,) = [each for each in made.told if each.entry.verdict == "to decide"]
-    assert decision.entry.text == "x.cfg includes itself, or too much"
+    assert decision.entry.text == "x.cfg includes itself, or too many files"
     assert body(made).strip() == "request.relay()"
 
 
@@ -174,10 +174,10 @@ route {
 Carried over:
 
   x.cfg:2  routing.py, route[]
-  x.cfg:3  authorize() answers who is refused
-  x.cfg:4  nobody gets further than this
+  x.cfg:3  authorize() sends the rejection
+  x.cfg:4  processing ends here
   x.cfg:5-6  routing.py, route[]
-  x.cfg:7  nobody gets further than this
+  x.cfg:7  processing ends here
   x.cfg:8  routing.py, route[]
   a/part.m4:1-3  routing.py, route[]
   a/more.cfg:2-4  routing.py, route[]
@@ -185,10 +185,10 @@ Carried over:
 
 Nothing to do:
 
-  x.cfg:1  it is off
-  x.cfg:9  read a/more.cfg
+  x.cfg:1  disabled in the original
+  x.cfg:9  included a/more.cfg
 
-15 lines: 13 carried over, 2 nothing to do, 0 to decide. Besides, 0 are blank or comments.
+15 lines: 13 carried over, 2 nothing to do, 0 to decide. Another 0 are blank or comments.
 """
     )
 
@@ -294,7 +294,7 @@ modparam("tls_mgm", "private_key", "[default]{tmp_path}/b.pem")
     made = made_of(Path(), head + ROUTE.format("t_relay();"))
     assert 'tls = ["10.0.0.1:5061"]' in made.files["sipherd.toml"]
     assert f'[tls]\ncertificate = "{tmp_path}/a.pem"' in made.files["sipherd.toml"]
-    assert "b.pem is not here: put it into [tls]" in made.files["convert.txt"]
+    assert "b.pem was not found: set it in [tls]" in made.files["convert.txt"]
 
 
 def test_what_a_policy_uses_keeps_its_name():

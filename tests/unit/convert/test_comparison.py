@@ -190,19 +190,19 @@ loadmodule "sl.so" # honeymoon
     ]
     script.write_text(head + "request_route { moon_is_full(); }\n")
     (tmp_path / "again").mkdir()
-    with pytest.raises(SipherdError, match=r"script\.cfg:16: .*; it has no module moon, sun here$"):
+    with pytest.raises(SipherdError, match=r"script\.cfg:16: .*; missing modules: moon, sun$"):
         _old(tmp_path / "again", Preprocessor(script, {}), plan, "kamailio")
 
 
 def test_differences_are_told(capsys):
     told = {
         "kamailio": [
-            ("a call", ["bob < INVITE", "alice < 100"]),
+            ("first call", ["bob < INVITE", "alice < 100"]),
             ("a message", []),
             ("BYE", ["x"]),
         ],
         "sipherd": [
-            ("a call", ["bob < INVITE", "alice < 100"]),
+            ("first call", ["bob < INVITE", "alice < 100"]),
             ("a message", ["alice < 404"]),
             ("ACK", ["y"]),
         ],
@@ -217,9 +217,9 @@ DIFFERS  a message
     sipherd   alice < 404
 DIFFERS  BYE
     kamailio  x
-    sipherd   it does not come to this
+    sipherd   this step was not reached
 DIFFERS  ACK
-    kamailio  it does not come to this
+    kamailio  this step was not reached
     sipherd   y
 4 steps, 3 differ.
 """
@@ -236,7 +236,7 @@ def test_only_old_servers_are_compared_with_and_only_in_a_network_of_their_own(
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(SipherdError, match=r"^opensips and unshare have to be installed"):
         compare(tmp_path / "x.cfg", {}, "opensips")
-    with pytest.raises(SipherdError, match=r"^asterisk is none of kamailio, opensips$"):
+    with pytest.raises(SipherdError, match=r"^asterisk is not one of kamailio, opensips$"):
         compare(tmp_path / "x.cfg", {}, "asterisk")
 
 
@@ -245,7 +245,7 @@ def test_only_old_servers_are_compared_with_and_only_in_a_network_of_their_own(
     [
         ("a\nERROR: b\nc\nCRITICAL: d\nERROR: e\nERROR: f\n", "ERROR: b / CRITICAL: d / ERROR: e"),
         ("a\nb\xe4\n", "a / b\ufffd"),
-        ("", "it ended without a word"),
+        ("", "it exited without a message"),
         (f"ERROR {'x' * 600}", f"ERROR {'x' * 494}"),
     ],
 )
@@ -263,8 +263,8 @@ def test_a_phone_answers_a_registrar_and_acknowledges_any_refusal(tmp_path):
 
     server = Server(World(tmp_path, policy=policy))
     phones = Phones(server, "example.com")
-    phones.play("a call", phones.request("INVITE", "sip:alice@example.com", BOB), BOB)
-    assert phones.told == [("a call", ["bob < 300 Multiple Choices"])]
+    phones.play("first call", phones.request("INVITE", "sip:alice@example.com", BOB), BOB)
+    assert phones.told == [("first call", ["bob < 300 Multiple Choices"])]
     assert [each.split()[:2] for each in server.written] == [[BOB, "INVITE"], [BOB, "ACK"]] * 2
     assert 'username="bob"' in server.written[2]
 
@@ -278,10 +278,18 @@ def test_one_phone_of_a_forked_call_answers_and_a_refused_bye_is_not_answered(tm
 
     server = Server(World(tmp_path, policy=policy))
     steps = [step for step, _ in scenes(Phones(server, "example.com"), ["1", "2"], [])]
-    assert steps.count("it rings again") == 1
-    assert steps[-3:] == ["a call to 1", "a call to 2", "a phone leaves"]
-    call = steps[steps.index("a call") : steps.index("a third call")]
-    assert call == ["a call", "it rings", "it is answered", "ACK", "BYE", "another call", "busy"]
+    assert steps.count("180 to the third call") == 1
+    assert steps[-3:] == ["INVITE to 1", "INVITE to 2", "REGISTER with Expires 0"]
+    call = steps[steps.index("first call") : steps.index("third call")]
+    assert call == [
+        "first call",
+        "180 to the first call",
+        "200 to the first call",
+        "ACK",
+        "BYE",
+        "second call",
+        "486 to the second call",
+    ]
 
 
 def test_a_request_within_a_call_takes_the_route_backwards_to_the_contact(tmp_path):
@@ -318,8 +326,8 @@ def install(folder: Path, monkeypatch: pytest.MonkeyPatch, setpriv: str) -> None
 @pytest.mark.parametrize(
     ("stage", "seconds", "said"),
     [
-        ("printf '%0600d: no network\\n' 0 >&2; exit 1", 60, "has failed: 0{488}: no network"),
-        ("exec sleep 600", 0, "has not ended within 0 s"),
+        ("printf '%0600d: no network\\n' 0 >&2; exit 1", 60, "failed: 0{488}: no network"),
+        ("exec sleep 600", 0, "did not finish within 0 s"),
     ],
 )
 def test_a_comparison_that_fails_or_hangs_says_so(tmp_path, monkeypatch, stage, seconds, said):
@@ -334,13 +342,13 @@ def test_a_comparison_that_fails_or_hangs_says_so(tmp_path, monkeypatch, stage, 
 def test_our_side_says_why_it_cannot_be_set_up():
     with pytest.raises(SipherdError, match=r"^no room$"):
         _run(["sh", "-c", "cat >&2; exit 1"], "no room\n")
-    with pytest.raises(SipherdError, match=r"^create has failed$"):
+    with pytest.raises(SipherdError, match=r"^create failed$"):
         _run(["false", "db", "create", "-c", "sipherd.toml"])
 
 
 def test_our_side_has_the_users_alone_and_a_difference_is_status_1(tmp_path, monkeypatch, capsys):
     """In place of the network of its own stands a program that keeps what it was given."""
-    told = json.dumps({"opensips": [["a call", ["x"]]], "sipherd": [["a call", []]]})
+    told = json.dumps({"opensips": [["first call", ["x"]]], "sipherd": [["first call", []]]})
     keeps = f'for last; do :; done; cd "${{last%/*}}"; echo "$@" > words; cp -r . {tmp_path}/kept'
     install(tmp_path, monkeypatch, f"{keeps}; echo '{told}' > told.json")
     (tmp_path / "x.cfg").write_text("""\

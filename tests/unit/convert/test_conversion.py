@@ -120,18 +120,18 @@ REPORTED = [
     ('modparam("rtimer", "timer", "name=t;interval=60")', "routing.py, timer_t"),
     ('modparam("rtimer", "exec", "timer=t;route=T")', "routing.py, timer_t"),
     ("route { route(T);", "routing.py, route[]"),
-    ("$var(unread) = 1;", "nobody needs it"),
-    ('if (is_method("INFO")) force_rport();', "the core does it"),
+    ("$var(unread) = 1;", "the result is never used"),
+    ('if (is_method("INFO")) force_rport();', "handled by the core"),
     ('if (force_rport()) append_hf("A: a"); else', "routing.py, route[]"),
-    ('append_hf("B: b");', "the core does it"),
+    ('append_hf("B: b");', "handled by the core"),
     ("switch ($rU) {", "routing.py, route[]"),
     ('case "1": t_relay(); exit;', "routing.py, route[]"),
     ('case "2":', "routing.py, route[]"),
-    ("force_rport();", "the core does it"),
+    ("force_rport();", "handled by the core"),
     ("}", "routing.py, route[]"),
     ("exit;", "routing.py, route[]"),
-    ('append_hf("C: c");', "is never reached"),
-    ('append_hf("D: d");', "is never reached"),
+    ('append_hf("C: c");', "unreachable"),
+    ('append_hf("D: d");', "unreachable"),
     ("}", "routing.py, route[]"),
     ('route[T] { if ($shv(a) == 1) return; xlog("t"); $shv(a) = 2; }', "routing.py, route[T]"),
 ]
@@ -172,7 +172,7 @@ def test_what_happens_without_a_request_is_to_be_decided(tmp_path):
 
 def test_work_that_was_done_is_kept(tmp_path):
     command.run(OFFICE, tmp_path, [])
-    with pytest.raises(SipherdError, match="is there already"):
+    with pytest.raises(SipherdError, match="already exists"):
         command.run(OFFICE, tmp_path, [])
 
 
@@ -216,7 +216,7 @@ def test_a_table_is_emptied_and_a_key_with_colons_is_no_type(tmp_path):
 def test_a_statement_with_a_hole_is_left_to_a_person(tmp_path):
     made = made_of(tmp_path, ROUTE.format('avp_db_query("SELECT a FROM $avp(t)", "$avp(a)");'))
     assert "raise NotImplementedError" in body(made)
-    assert "whoever sets it can change the question" in made.files["convert.txt"]
+    assert "SQL injection risk" in made.files["convert.txt"]
 
 
 # -- conditions and values ------------------------------------------------------------------------
@@ -235,8 +235,13 @@ def test_a_refusal_before_another_route_relays_is_to_be_decided(tmp_path):
     ("mode", "insertion", "ours", "decisions"),
     [
         (0, 1, "request.add_path()", []),
-        (0, 0, "request.add_path()", ["the registrar behind has to know Path (RFC 3327)"]),
-        (2, 1, "raise", ['mid_registrar_save("location"): standing before another registrar']),
+        (0, 0, "request.add_path()", ["the upstream registrar must support Path (RFC 3327)"]),
+        (
+            2,
+            1,
+            "raise",
+            ['mid_registrar_save("location"): this mid-registrar feature is not supported'],
+        ),
     ],
 )
 def test_a_registrar_in_the_middle_that_mirrors(tmp_path, mode, insertion, ours, decisions):
@@ -418,7 +423,7 @@ def test_a_second_choice_of_gateways_is_not_lost(tmp_path):
         '\tif (ds_select_dst("1", "4")) return;\n\t$ru = "sip:desk@192.0.2.9";\n}\n',
     )
     (decision,) = [each for each in made.told if each.entry.verdict == "to decide"]
-    assert "where no gateway is free" in decision.entry.text
+    assert "if no gateway is available" in decision.entry.text
 
 
 # -- files as people have them --------------------------------------------------------------------
@@ -450,7 +455,7 @@ def test_includes_are_followed_and_missing_ones_named(tmp_path):
     assert body(made).strip() == 'request.reply(404, "No")'
     assert f"  {tmp_path}/more.cfg:1  routing.py" in made.files["convert.txt"]
     (decision,) = [each for each in made.told if each.entry.verdict == "to decide"]
-    assert decision.entry.text == "gone.cfg is not there: convert again with it"
+    assert decision.entry.text == "gone.cfg was not found: add it and convert again"
 
 
 def test_names_on_the_command_line_choose_a_branch(tmp_path):
@@ -483,7 +488,7 @@ def test_m4_runs_first(tmp_path):
     text = "define(`HOST', `10.0.0.9')dnl\n" + ROUTE.format('$rd = "HOST";\nt_relay();')
     made = made_of(tmp_path, text)
     assert 'host="10.0.0.9"' in body(made)
-    assert "\nm4 has made" in made.files["convert.txt"]
+    assert " was preprocessed with m4." in made.files["convert.txt"]
 
 
 # -- what scripts of others have shown ------------------------------------------------------------
@@ -561,9 +566,9 @@ def test_records_in_tables_and_a_list_with_gaps_pass_the_check(tmp_path):
         + ROUTE.format('ds_select_dst("1", "4");\nt_relay();'),
     )
     assert mistakes(tmp_path) == []
-    assert "<change_it> is no address" in made.files["convert.txt"].replace(":5060", "").replace(
-        "sip:", ""
-    )
+    assert "<change_it> is not a valid address" in made.files["convert.txt"].replace(
+        ":5060", ""
+    ).replace("sip:", "")
 
 
 def test_nothing_is_dropped_behind_a_relay(tmp_path):
@@ -599,7 +604,7 @@ def test_any_address_of_a_database_passes_the_check(tmp_path, url):
 def test_a_script_for_another_language_is_named(tmp_path):
     script = tmp_path / "kamailio.cfg"
     script.write_text('loadmodule "tm.so"\ncfgengine "lua"\n')
-    with pytest.raises(SipherdError, match=r"kamailio\.cfg:2: the routes are a program"):
+    with pytest.raises(SipherdError, match=r"kamailio\.cfg:2: the routing logic is in an external"):
         command.run(script, tmp_path / "new", [])
 
 

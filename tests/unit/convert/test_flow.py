@@ -185,7 +185,7 @@ def done(kit: PolicyKit, method: str, in_dialog: bool, user: int, names: str) ->
 def test_a_policy_does_what_its_script_says(tmp_path, seed):
     text, meaning = Author(seed).script()
     made = made_of(tmp_path, 'loadmodule "kex.so"\n' * (seed % 2) + text)
-    is_open = "write it as a condition of its own" in made.files["convert.txt"]
+    is_open = "move it into a separate condition" in made.files["convert.txt"]
     code = compile(meaning, "script", "exec")
     kit = PolicyKit(settings=tmp_path / "sipherd.toml", domains=HOSTS)
     for host in HOSTS:

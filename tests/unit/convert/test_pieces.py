@@ -21,7 +21,7 @@ from workers.convert.policy import HELPERS
 PIECES = Path(__file__).parent / "pieces.txt"
 USUAL = (  # what every conversion has
     *('[listen]\nudp = ["127.0.0.1:5060"]\n\n', '[routing]\nscript = "routing.py"\n\n'),
-    '[registrar]\nshort_expires = "raise"                # as the old server does\n\n',
+    '[registrar]\nshort_expires = "raise"                # same as the original server\n\n',
 )
 WIDTH = 140
 QUOTED = re.compile(r"""(['"])(?:[^\\]|\\.)*?\1""")

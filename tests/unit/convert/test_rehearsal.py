@@ -20,5 +20,5 @@ def test_a_phone_is_registered_and_what_is_left_open_has_its_place(tmp_path, cap
     text = rehearsal.tests_of(tmp_path, "127.0.0.1", policy)
     tests = dict(each.split("() -> None:", 1) for each in text.split("def test_")[1:])
     assert "192.0.2.2:5060 INVITE" in tests["a_call_to_a_phone"]
-    assert "# old-one.cfg:2 is for you to decide" in tests["a_call_to_nobody"]
+    assert "# old-one.cfg:2 is not converted" in tests["a_call_to_nobody"]
     assert capsys.readouterr().err == ""

@@ -191,7 +191,7 @@ def test_a_variable_may_hold_a_number_or_a_text(tmp_path):
 
 def test_digits_that_the_old_server_did_not_know_are_named(tmp_path):
     made = made_of(tmp_path, ROUTE.format(r"if ($rU =~ '^\d+$') exit;" + "\nt_relay();"))
-    assert r"\d has never matched there" in made.files["convert.txt"]
+    assert r"\d never matched in the original" in made.files["convert.txt"]
 
 
 @pytest.mark.parametrize(
@@ -229,7 +229,7 @@ def test_an_answer_is_asked_for_what_it_says_itself(tmp_path):
     text = made.files["routing.py"]
     assert "if reply.message.to_tag:" in text
     assert "reply.drop()" not in text
-    assert "who has answered: reply.target" in made.files["convert.txt"]
+    assert "use reply.target for the source of a response" in made.files["convert.txt"]
 
 
 def test_one_failure_route_follows_a_relay(tmp_path):
@@ -379,12 +379,12 @@ def test_the_report_keeps_what_is_open_in_a_route_that_comes_to_nothing(tmp_path
         failure_route[LOGIN] { if (t_check_status("407") && uac_auth()) t_relay(); }
     """
     made = made_of(tmp_path, text)
-    assert "opensips.cfg:2  give the gateway its username" in made.files["convert.txt"]
+    assert "opensips.cfg:2  set the gateway's username" in made.files["convert.txt"]
 
 
 def test_the_report_says_where_a_text_is_compared_with_a_number(tmp_path):
     made = made_of(tmp_path, ROUTE.format("if ($hdr(X-A) != 7) exit;\nt_relay();"))
-    assert "opensips.cfg:2  $hdr(X-A) is a text there" in made.files["convert.txt"]
+    assert "opensips.cfg:2  $hdr(X-A) is a string in the original" in made.files["convert.txt"]
 
 
 @pytest.mark.parametrize(
@@ -406,7 +406,7 @@ def test_the_report_says_what_counts_from_0(tmp_path, first, is_told):
     table = f'modparam("htable", "htable", "t=>size=4;{first}")\n'
     lines = 'if ($shtinc(t=>$si) > 9) send_reply(503, "Too many");'
     made = made_of(tmp_path, table + KAMAILIO.format(lines), "kamailio.cfg")
-    told = "kamailio.cfg:4  $shtinc(t=>...): a key that is missing counts from 0"
+    told = "kamailio.cfg:4  $shtinc(t=>...): a missing key starts at 0"
     assert (told in made.files["convert.txt"]) == is_told
 
 
