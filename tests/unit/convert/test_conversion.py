@@ -82,7 +82,7 @@ def test_the_policy_does_what_the_script_did(office):
     (here,) = office.request("OPTIONS", "sip:office.example.com")
     assert here.line == "200 Here"
     stranger = office.request("INVITE", "sip:x@example.org", caller="sip:eve@example.net")
-    assert stranger[-1].line == "403 Not relaying"
+    assert stranger[-1].line == "403 Staff only"
 
 
 def test_what_a_failure_route_did_follows_the_relay(tmp_path):
