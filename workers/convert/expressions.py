@@ -164,9 +164,7 @@ def _compared(scope: Scope, value: Binary) -> Code:
         "myself",
     )
     if is_sender and scope.function.context == REPLY:
-        return scope.missing(
-            text_of(value), "use reply.target for the source of a response", SAFETY
-        )
+        return scope.missing(text_of(value), "use reply.target for the response's source", SAFETY)
     if right_word == "myself":
         return _ours(scope, text_of(value.left))
     if left_word == "af":

@@ -91,7 +91,7 @@ def is_ours(scope: Scope, call: Call) -> Code:
 def in_address_table(scope: Scope, call: Call) -> Code:
     """`check_source_address(2, $avp(context), "pattern")`, `allow_source_address("1")`."""
     if scope.function.context == REPLY:
-        return scope.missing(text_of(call), "use reply.target for the source of a response", SAFETY)
+        return scope.missing(text_of(call), "use reply.target for the response's source", SAFETY)
     if call.name in ("check_address", "allow_address") and first(scope, call, 1) not in ("$si", ""):
         return scope.missing(text_of(call), "only the source address can be checked", SAFETY)
     if call.name == "allow_trusted":

@@ -368,7 +368,7 @@ def next_gateway(scope: Scope, call: Call) -> Code:
 def from_gateway(scope: Scope, call: Call) -> Code:
     """Whether a gateway sent this; of which set cannot be told."""
     if scope.function.context == REPLY:
-        return scope.missing(text_of(call), "use reply.target for the source of a response", CALLS)
+        return scope.missing(text_of(call), "use reply.target for the response's source", CALLS)
     if call.name == "goes_to_gw":
         return scope.missing(
             text_of(call), "the destination cannot be tested for being a gateway", SAFETY

@@ -198,7 +198,7 @@ def _read(scope: Scope, text: str, named: Named) -> Code:
         text = f"parse_uri({now}){part}" if part else now
         return Code(_as_told(scope, _USUAL.get(base, "{}").format(text)), word.how)
     if scope.function.context == REPLY and word.ours in _OF_SENDER:
-        return scope.missing(text, "use reply.target for the source of a response")
+        return scope.missing(text, "use reply.target for the response's source")
     return _in_context(scope, Code(_as_told(scope, word.ours), word.how, _level(word.ours)))
 
 

@@ -211,7 +211,7 @@ def test_differences_are_told(capsys):
     assert (
         capsys.readouterr().out
         == """\
-same     a call: bob < INVITE; alice < 100
+same     first call: bob < INVITE; alice < 100
 DIFFERS  a message
     kamailio  nothing is sent
     sipherd   alice < 404

@@ -229,7 +229,7 @@ def test_an_answer_is_asked_for_what_it_says_itself(tmp_path):
     text = made.files["routing.py"]
     assert "if reply.message.to_tag:" in text
     assert "reply.drop()" not in text
-    assert "use reply.target for the source of a response" in made.files["convert.txt"]
+    assert "use reply.target for the response's source" in made.files["convert.txt"]
 
 
 def test_one_failure_route_follows_a_relay(tmp_path):
