@@ -52,7 +52,7 @@ relay() tries the contacts in their order | done
     serialize_branches t_load_contacts
 request.relay([first, second]) | own
     append_branch
-what follows `outcome = await request.relay()` | own
+the code after `outcome = await request.relay()` | own
     t_on_failure t_on_branch_failure
 def on_reply(request, reply) | own
     t_on_reply
@@ -107,7 +107,7 @@ request.dialog.variable(name) | own
     check_route_param
 request.dialog.variable(name) | own
     is_direction
-the core answers and calls phones where their messages come from | done
+the core sends responses and requests to the source address (NAT traversal) | done
     force_rport add_rcv_param fix_nated_contact fix_nated_register fix_contact set_contact_alias
     add_contact_alias handle_ruri_alias nat_keepalive keepalive set_alias_to_pv
 request.behind_nat | bool
