@@ -25,7 +25,7 @@ from setuptools.command.build_ext import build_ext
 from setuptools.command.build_py import build_py
 
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
-from workers.version import NEXT, version_of
+from workers.system.version import NEXT, version_of
 
 PACKAGES = ("proxy", "workers")
 # -O1 with what inlines functions and moves apart what runs seldom takes 60 % of the time of -O2,
@@ -57,7 +57,7 @@ DIRECTIVES = {
     "emit_code_comments": False,
 }
 SHARED = "proxy.shared_code"  # what Cython would put into every module
-LAST = "proxy.sip.message"  # of all modules; workers/plain_sources.py says why
+LAST = "proxy.sip.message"  # of all modules; workers/system/pure_python.py says why
 IRREPLACEABLE = [
     Path("proxy/shared_code.pyx"),
     Path("proxy/shm/arena.pyx"),

@@ -13,8 +13,8 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.outcome_log import OutcomeLog
-from workers.descriptors import allow_descriptors
-from workers.plain_sources import PlainSources
+from workers.system.descriptors import allow_descriptors
+from workers.system.pure_python import PlainSources
 
 # A loaded machine is slow, not wrong.
 settings.register_profile(

@@ -6,7 +6,7 @@ import importlib
 import sys
 from types import ModuleType
 
-from workers.plain_sources import PlainSources
+from workers.system.pure_python import PlainSources
 
 
 def load_pure(package: str, names: list[str]) -> dict[str, ModuleType]:

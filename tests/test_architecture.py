@@ -60,12 +60,12 @@ NOT_IN_THE_SUPERVISOR = (
     "zmq",
 )
 SUPERVISOR = (
-    "workers.child",
+    "workers.runtime.child",
     "workers.supervisor.resources",
-    "workers.logs",
+    "workers.runtime.logs",
     "workers.supervisor.signals",
     "workers.supervisor.sockets",
-    "workers.start",
+    "workers.cli.start",
     "workers.supervisor.process",
 )
 
@@ -82,8 +82,8 @@ EXCEPTIONS = {
 # What the general code decides as well: tests let both answer the same messages.
 SHORT_WAYS = {
     "proxy/registrar/usual_refresh.pyx",
-    "proxy/routing/auth/usual_digest.pyx",
-    "proxy/routing/usual_response.pyx",
+    "proxy/features/auth/fast_digest.pyx",
+    "proxy/core/fast_response.pyx",
     "proxy/sip/usual_request.pyx",
 }
 # Compiled modules that declare C functions of the system, and what for.
@@ -91,13 +91,13 @@ EXTERN = {
     "proxy/shm/arena.pyx": "the one place that maps files and takes process-shared locks (R5, R7)",
     "workers/udp/datagrams.pyx": "recvmmsg and sendmmsg (R5)",
     "workers/streams/socket_calls.pyx": "sockets without an object for each (R5)",
-    "proxy/routing/auth/usual_digest.pyx": "hashes.h: MD5 and SHA-256 without an object for each",
-    "proxy/routing/auth/nonce.pxd": "a product of 128 bits, one instruction of the machine",
+    "proxy/features/auth/fast_digest.pyx": "hashes.h: MD5 and SHA-256 without an object for each",
+    "proxy/features/auth/nonce.pxd": "a product of 128 bits, one instruction of the machine",
     "proxy/shm/packed.pxd": "a prefetch, one instruction of the machine (R5)",
     "proxy/sip/grammar.pxd": "spans.h beside it: loops over sixteen bytes at once, no system",
     "proxy/transaction/matching.pxd": "where a list of Python has its items, to prefetch one",
-    "proxy/routing/policy/slots.pyx": "a member descriptor of Python for a field of an object",
-    "proxy/routing/server.pxd": "PyIter_Send, which ends without an exception",
+    "proxy/api/slots.pyx": "a member descriptor of Python for a field of an object",
+    "proxy/core/runner.pxd": "PyIter_Send, which ends without an exception",
 }
 
 FROM = re.compile(r"^\s*from\s+([\w.]+)\s+c?import\s+(?:\(([^)]*)\)|([^#\n]*))", re.MULTILINE)
@@ -240,10 +240,10 @@ PROCESSES = (
 # What starts the processes, and the command line.
 STARTERS = {
     "workers.cli",
-    "workers.command_line",
-    "workers.quick_commands",
-    "workers.roles",
-    "workers.start",
+    "workers.cli.command_line",
+    "workers.cli.quick_commands",
+    "workers.cli.roles",
+    "workers.cli.start",
 }
 
 
@@ -293,7 +293,7 @@ def test_what_a_folder_of_routing_needs_does_not_need_the_folder():
     graph = import_graph()
     for folder in ("auth", "policy", "storage"):
         inside = {each for each in graph if each.startswith(f"proxy.routing.{folder}.")}
-        inside.discard("proxy.routing.auth.address_groups")  # which needs nothing of routing
+        inside.discard("proxy.features.auth.address_groups")  # which needs nothing of routing
         assert inside
         below, open_ends = set(), list(inside)
         while open_ends:
@@ -356,7 +356,7 @@ def test_few_modules_are_not_python():
         "workers/udp/datagrams.pyx",
     }
     empty = {"proxy/shared_code.pyx"}  # setup.py has Cython write it
-    assert written - SHORT_WAYS - system - empty == {"proxy/routing/policy/slots.pyx"}, (
+    assert written - SHORT_WAYS - system - empty == {"proxy/api/slots.pyx"}, (
         "R5: one source, in Python; where that has no word for it, no decision either"
     )
 
@@ -378,11 +378,11 @@ def test_the_rules_catch_what_they_should(tmp_path):
     """A rule that never fires would look just like a clean tree."""
     sample = tmp_path / "sample.pyx"
     sample.write_text(
-        "cimport cython\nfrom proxy.routing.core cimport (\n    ProxyCore,\n)\n    import os, re\n"
+        "cimport cython\nfrom proxy.core.proxy_core cimport (\n    ProxyCore,\n)\n    import os, re\n"
     )
     assert imports(sample) == [
-        "proxy.routing.core",
-        "proxy.routing.core.ProxyCore",
+        "proxy.core.proxy_core",
+        "proxy.core.proxy_core.ProxyCore",
         "cython",
         "os",
         "re",

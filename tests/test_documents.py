@@ -14,15 +14,15 @@ from pathlib import Path
 
 import pytest
 
+from proxy.features.policy_tools.ratelimit import Declared
 from proxy.limits import counters
-from proxy.routing.ratelimit import Declared
 from proxy.sip.message import Message
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address, policy_from
 from tests.test_tidy import anchors
 from tests.unit.streams.pki import certificate
-from workers.child import ExitCode
 from workers.control.statistics import DERIVED
+from workers.runtime.child import ExitCode
 from workers.settings.policy_script import load_policy
 from workers.settings.sections import Config
 from workers.settings.value_types import Section

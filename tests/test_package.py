@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from workers.settings.routing import default_script
-from workers.version import NEXT, version_of
+from workers.system.version import NEXT, version_of
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -98,7 +98,7 @@ def clone(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
         (folder / "proxy").mkdir(parents=True)
         (folder / "workers").mkdir()
         for file in (
-            *("setup.py", "workers/__init__.py", "workers/version.py"),
+            *("setup.py", "workers/__init__.py", "workers/system/version.py"),
             *("proxy/cold_paths.h", "proxy/shared_code.pyx"),
         ):
             shutil.copy(ROOT / file, folder / file)
@@ -185,7 +185,7 @@ def test_each_commit_has_a_version_of_its_own(tmp_path, monkeypatch):
     for _ in "12":
         made = commit()
         assert version_of(tmp_path) == f"{NEXT}.dev0+g{made}", "which lacks the last release"
-    monkeypatch.setattr("workers.version.LAST", made)
+    monkeypatch.setattr("workers.system.version.LAST", made)
     _, made = commit(), commit()
     assert version_of(tmp_path) == f"{NEXT}.dev2+g{made}"
     monkeypatch.setenv("PATH", "")

@@ -23,7 +23,7 @@ def test_policies_find_what_they_import(line):
 
 
 def test_there_is_one_request_class():
-    from proxy.routing.policy import request as place
+    from proxy.api import request as place
     from proxy.routing.request import Request
 
     assert Request is place.Request

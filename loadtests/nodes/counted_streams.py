@@ -21,17 +21,17 @@ from loadtests.nodes import counted_worker
 from loadtests.nodes.counted_worker import FORGOTTEN_S, Counter, World
 from loadtests.phones.streaming import MODES, StreamTelephone, refresh, trusting
 from proxy.constants import STREAM_LISTENERS, TCP, TLS
-from proxy.routing.identity import Identity
+from proxy.core.local_names import Identity
 from proxy.shm.flows import Flows, FlowTable
 from proxy.streams.admission import Admission, Bounds
-from workers.mailbox import Mailbox
+from workers.runtime.mailbox import Mailbox
 from workers.settings.certificates import Certificates
 from workers.settings.streams import StreamSettings, TlsSettings
 from workers.settings.value_types import Endpoint
-from workers.stream_listeners import StreamListener, open_socket
 from workers.streams import event_loop
 from workers.streams.delivery import Delivery
 from workers.streams.greeting import Greeter
+from workers.system.stream_listeners import StreamListener, open_socket
 from workers.testing.fake_worker import address
 from workers.udp import event_loop as worker_loop
 from workers.udp.stream_sender import StreamSender

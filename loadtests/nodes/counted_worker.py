@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from proxy.routing.policy.request import Policy
+from proxy.api.request import Policy
 from proxy.shm.changes import ChangeRing
 from proxy.shm.inbox import Inbox
 from proxy.shm.shards import Shards
@@ -23,12 +23,12 @@ from workers.settings.policy_script import Script, load_policy
 from workers.settings.routing import DEFAULT_SCRIPT
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
+from workers.system.wakeups import Readers
 from workers.testing import policy_kit
 from workers.testing.fake_worker import WALL_MS, FakeWorker
 from workers.udp import event_loop
 from workers.udp.datagrams import DatagramSocket
 from workers.udp.dispatch import Dispatch
-from workers.wakeups import Readers
 
 FORGOTTEN_S: Final = 34.0  # 64*T1 and a little
 EXPIRES_S: Final = 86_400  # longer than all waves of calls together

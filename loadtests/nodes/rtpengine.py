@@ -12,7 +12,7 @@ from typing import Any, Self
 
 from loadtests.machine.ports import free_port, own_host, release_port
 from loadtests.nodes.servers import wait_until
-from proxy.routing.media.bencode import decoded, encoded
+from proxy.features.media.bencode import decoded, encoded
 
 HOST, OTHER_HOST = own_host(1), own_host(2)  # two engines of one address take the same ports
 RTP_PORTS = (30_000, 45_000)

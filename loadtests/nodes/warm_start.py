@@ -33,7 +33,7 @@ from loadtests.machine import call_faults, processes
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import ROOT, ServerFailed, Sipherd, wait_for
 from workers.control.client import ask
-from workers.plain_sources import choose_form
+from workers.system.pure_python import choose_form
 
 PATIENCE_S = 30.0  # nothing is wrong with a machine that is busy with something else
 START_S = 90.0  # a program may have to be compiled first

@@ -33,7 +33,7 @@ from loadtests.phones.wire import SDP, T1, Line, Packet, respond
 from loadtests.results.command import measure, options
 
 POLICY = """
-from proxy.routing.policy.request import Request
+from proxy.api.request import Request
 
 
 async def on_request(request: Request) -> None:

@@ -35,7 +35,7 @@ from loadtests.results.command import measure, options
 
 
 POLICY = """
-from proxy.routing.policy.request import Request
+from proxy.api.request import Request
 
 
 async def on_request(request: Request) -> None:

@@ -41,7 +41,7 @@ WORSE_BAR = 3.0  # p99 during a trouble, against before it
 NOISE_MS = 20.0  # of a machine that does other things too
 DRAIN_S = 60.0
 POLICY = """
-from proxy.routing.policy.request import Request
+from proxy.api.request import Request
 
 
 async def on_request(request: Request) -> None:

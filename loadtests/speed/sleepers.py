@@ -29,7 +29,7 @@ from loadtests.phones.generating import build, generate
 from loadtests.phones.streaming import StreamTelephone
 from loadtests.phones.wire import Addressed, Inquiry, Line, register_by
 from loadtests.results.command import Report, measure, options
-from workers.descriptors import allow_descriptors
+from workers.system.descriptors import allow_descriptors
 
 SETTINGS: Final = """
 [lookups]

@@ -100,13 +100,13 @@ class DialogRecord:
     source: bytes = text(at.SOURCE)  # the address that the INVITE came from
     mangled_from_uri: bytes = text(at.MANGLED_FROM)  # as they were sent on, if not as they came
     mangled_to_uri: bytes = text(at.MANGLED_TO)
-    media: bytes = later(b"media")  # what its media engine has been told (proxy/routing/media)
+    media: bytes = later(b"media")  # what its media engine has been told (proxy/features/media)
     heard: bytes = later(b"heard")  # JSON: how much media each side has sent, once it has ended
     variables: dict[bytes, bytes] = field(default_factory=dict)
     profiles: Pairs = field(default_factory=list)
     gateways: bytes = later(b"gateways")  # that were tried, by their names
     sent_number: bytes = later(b"number")  # as it went out, if not to a registered phone
-    refuser: bytes = later(b"refuser")  # who has said no (proxy/routing/reasons.py)
+    refuser: bytes = later(b"refuser")  # who has said no (proxy/core/reject_reasons.py)
     phrase: bytes = later(b"phrase")  # in whose words
     hidden_account: bytes = later(b"account")  # user@domain of the caller, if From does not say it
     forwarded_by: bytes = later(b"forwarded_by")  # user@domain of whose phone has sent it elsewhere

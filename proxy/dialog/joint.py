@@ -2,7 +2,7 @@
 
 A call has two ends, that of the caller and that of a callee. Where nobody is at an end any more,
 the open end of another call can take its place: both calls are joined, and whatever one side says
-goes to the other side of the other call (proxy/routing/joints).
+goes to the other side of the other call (proxy/features/b2bua).
 
 Everything here changes a record and nothing else; who commits it stands in dialog.py.
 """

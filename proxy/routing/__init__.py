@@ -1,1 +1,1 @@
-"""The proxy core of RFC 3261 §16 and the policy's view of a request."""
+"""Released import paths of the policy API. These modules only re-export, and are frozen."""

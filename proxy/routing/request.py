@@ -1,5 +1,5 @@
-"""Policies import Request from here."""
+"""Released import path of `Request`; policies rely on it."""
 
-from proxy.routing.policy.request import Policy, Request
+from proxy.api.request import Policy, Request
 
 __all__ = ["Policy", "Request"]

@@ -52,7 +52,7 @@ RETRY_AT = 48  # wall ms from which one call may find out whether it is back
 CHANGED_AT = 56  # wall s; since when it is up or down
 HEARD_AT = 64  # monotonic ms of its last sign of life
 # Of a gateway at which we register.
-REGISTRATION = 480  # 32 bits: how that stands (proxy/routing/client/registering.py)
+REGISTRATION = 480  # 32 bits: how that stands (proxy/features/gateways/registration.py)
 REGISTER_CSEQ = 484  # 32 bits
 REGISTERED_AT = 488  # wall s of the last REGISTER
 REGISTERED_UNTIL = 496  # wall s

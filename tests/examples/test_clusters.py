@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from proxy.errors import ConfigError
+from workers.cli.command_line import check
 from workers.clusterer import keys
-from workers.command_line import check
 from workers.settings.file import load
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from proxy.dialog.states import EndReason
-from proxy.routing.client.own_requests import OwnRequests
+from proxy.features.uac.dialog_requests import OwnRequests
 from tests.examples.transcript import EXAMPLES
 from workers.testing.fake_worker import Sent
 from workers.testing.policy_kit import PolicyKit

@@ -15,11 +15,11 @@ from proxy.dialog.replica import DialogCodec
 from proxy.dialog.states import EndReason
 from proxy.dialog.within import request_within, way_to
 from proxy.errors import BadFrame, BadMessage
+from proxy.features.uac.dialog_requests import plan_byes
 from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
 from proxy.registrar.layout import BRIEF
 from proxy.registrar.replica import BindingsCodec
-from proxy.routing.client.own_requests import plan_byes
 from proxy.versions.hlc import HybridClock
 from tests.fuzz.frames import BODIES, WALL, sealed
 from tests.simulation.store import MemoryStore

@@ -16,7 +16,7 @@ from types import ModuleType
 import atheris
 
 from tests.pure_twin import load_pure
-from workers.plain_sources import PlainSources
+from workers.system.pure_python import PlainSources
 
 
 def _instrument(modules: Iterable[ModuleType]) -> None:

@@ -16,10 +16,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from proxy.errors import ConfigError, SipherdError
-from workers.child import Child
-from workers.roles import child_specs
+from workers.cli.roles import child_specs
+from workers.cli.start import serve
+from workers.runtime.child import Child
 from workers.settings.file import load
-from workers.start import serve
 from workers.udp import process as udp_worker
 
 BEAT_MS = 100

@@ -19,8 +19,8 @@ from loadtests.nodes.warm_start import WarmStarter
 from tests.process.exchange import Exchange
 from tests.process.process_harness import SETTINGS, SOURCES, START_S, Server, wait_for
 from tests.process.sip_phone import options
-from workers.plain_sources import LAST, PURE
 from workers.storage.setup import create
+from workers.system.pure_python import LAST, PURE
 
 FIRST = ("arena.", "shared_code.", "socket_calls.")  # what plain Python cannot do
 PATIENCE_S = 120.0  # for a program to be loaded twice, on a busy machine

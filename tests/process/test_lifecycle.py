@@ -15,7 +15,7 @@ import pytest
 
 from proxy.shm.worker_table import PLACES
 from tests.process.process_harness import HASTY, SETTINGS, Server, ask_pid, is_alive, wait_for
-from workers import quick_commands
+from workers.cli import quick_commands
 from workers.control.health import look
 from workers.supervisor.signals import SupervisorWait
 from workers.supervisor.system import RealSystem

@@ -9,7 +9,7 @@ import pytest
 
 from tests.process.process_harness import PATIENCE_S, SETTINGS, Server, wait_for
 from tests.process.sip_phone import Asker
-from workers import priority
+from workers.system import priority
 
 pytestmark = pytest.mark.compiled
 

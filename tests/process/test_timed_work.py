@@ -15,7 +15,7 @@ pytestmark = pytest.mark.compiled
 
 POLICY = """
 import os
-from proxy.routing.server import every
+from proxy.core.runner import every
 
 @every(1, tag="vip")
 async def tick(server):

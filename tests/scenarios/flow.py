@@ -67,7 +67,7 @@ from proxy.dialog.record import units_of
 from proxy.dialog.states import DialogState
 from proxy.dialog.sweep import Sweep
 from proxy.dialog.tracker import Tracker
-from proxy.routing.client.own_requests import OwnRequests
+from proxy.features.uac.dialog_requests import OwnRequests
 from proxy.shm.cluster_page import ClusterPage
 from proxy.shm.flows import Flows, FlowTable
 from proxy.shm.named_values import pairs

@@ -2,9 +2,9 @@
 
 from functools import partial
 
+from proxy.api.request import Policy, Request
+from proxy.core.request import Outcome
 from proxy.registrar.lookup import target_for
-from proxy.routing.policy.request import Policy, Request
-from proxy.routing.server_request import Outcome
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.headers import contact_uri
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from proxy.api.request import Request
 from proxy.registrar.lookup import target_for
-from proxy.routing.policy.request import Request
 from proxy.sip.message import parse
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address

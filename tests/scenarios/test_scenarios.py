@@ -153,7 +153,7 @@ def test_the_check_sees_a_cycle(tmp_path):
     world = World(tmp_path)
     world.worker.resolve = world.worker  # a node that holds itself
     del world
-    assert "proxy.routing.worker_context.WorkerContext" in ours_in_garbage()
+    assert "proxy.core.context.WorkerContext" in ours_in_garbage()
 
 
 def test_a_handler_of_replies_leaves_nothing(tmp_path):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from proxy.routing.policy.request import Policy
+from proxy.api.request import Policy
 from workers.settings.policy_script import Script, load_policy
 from workers.testing.fake_worker import SECRET, WALL_MS, FakeWorker, Sent, address
 

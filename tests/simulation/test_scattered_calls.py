@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from proxy.api.request import Policy, Request
 from proxy.dialog.decoded import decode
 from proxy.dialog.layout import AT_DUE, AT_STATE
 from proxy.dialog.record import units_of
@@ -19,7 +20,6 @@ from proxy.dialog.replica import DialogCodec
 from proxy.dialog.rules import DialogRules
 from proxy.dialog.states import DialogState
 from proxy.registrar.lookup import target_for
-from proxy.routing.policy.request import Policy, Request
 from proxy.shm.words import get_u32
 from proxy.sip.message import Message, parse
 from proxy.versions.record_codec import joined

@@ -6,7 +6,7 @@ from loadtests.phones.phone import Phone, answered, hang_up
 from loadtests.phones.wire import request
 
 POLICY = """
-from proxy.routing.policy.request import Request
+from proxy.api.request import Request
 
 
 async def on_request(request: Request) -> None:

@@ -29,7 +29,7 @@ Line = Callable[[Node, str], Guesser]
 DOMAIN = "example.com"
 PASSWORD = "correct-horse"
 TRUNK = """
-from proxy.routing.policy.request import Request
+from proxy.api.request import Request
 
 
 async def on_request(request: Request) -> None:

@@ -21,7 +21,7 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import wait_for
 from loadtests.reliability.outage import Run, server_on
 from proxy.storage import schema
-from workers.logs import Log
+from workers.runtime.logs import Log
 from workers.storage.database import Database, TooSlow
 from workers.storage.reachable import Unavailable
 from workers.storage.setup import check, create

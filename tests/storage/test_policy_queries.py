@@ -11,7 +11,7 @@ from loadtests.nodes.servers import wait_for
 from loadtests.nodes.stored_node import Node
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import register
-from workers.logs import Log
+from workers.runtime.logs import Log
 from workers.settings.sections import Config
 from workers.storage.database import BadStatement, Database
 from workers.storage.gateway_tables import faulty_rows

@@ -21,7 +21,7 @@ from proxy.shm import gateway_table
 from proxy.shm.history import EventKind
 from proxy.storage.kinds import Kind, Part, Status, StorageQuery, encode_part, encode_question
 from tests.unit.cluster.test_frames import MESSAGES
-from workers.internal_messages import InternalMessage
+from workers.runtime.internal_messages import InternalMessage
 
 NUMBERS = {
     FrameKind: "HELLO=1 WELCOME=2 DATA=3 ACK=4 SYNC_ASK=5 SYNC_LATER=6 SNAPSHOT=7 SNAPSHOT_END=8 "

@@ -11,15 +11,15 @@ from typing import Any
 
 import pytest
 
-from proxy.routing import core
+from proxy.core import proxy_core
 from tests.unit.routing.authenticating import GuardedWorld
 from tests.unit.workers.conftest import child, lines, log  # noqa: F401 - fixtures
 from tests.unit.workers.test_live_settings import IDLE
 from tests.unit.workers.test_reload import NEW, NEW_CODE
 from tests.unit.workers.test_reload import World as Supervisor
-from workers.child import Child
-from workers.gateways import GatewaySource, gateways_from
-from workers.revision import ConfigRevision
+from workers.runtime.child import Child
+from workers.runtime.gateways import GatewaySource, gateways_from
+from workers.runtime.revision import ConfigRevision
 from workers.settings.sections import Config
 from workers.storage.database import Database
 from workers.storage.gateway_tables import GatewayTables
@@ -32,7 +32,7 @@ WAYS = (ROOT / "ARCHITECTURE.md").read_text().partition("\n## The ways\n")[2].pa
 STEP = re.compile(r"^- `(.+?)` \(`(.+?)`\): ", re.MULTILINE)
 
 pytestmark = pytest.mark.skipif(
-    not core.__file__.endswith(".py"), reason="compiled functions cannot be followed: --pure"
+    not proxy_core.__file__.endswith(".py"), reason="compiled functions cannot be followed: --pure"
 )
 
 

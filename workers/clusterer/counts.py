@@ -23,7 +23,7 @@ from proxy.shm.dialog_table import DialogTable
 from proxy.shm.group_counts import GroupCounts
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.words import get_u16
-from workers.child import Child
+from workers.runtime.child import Child
 from workers.settings.cluster_rules import hearing_profiles
 from workers.settings.contents import DIALOGS, LIMITS
 

@@ -16,11 +16,11 @@ from proxy.cluster.link import Link
 from proxy.cluster.messages import FrameKind
 from proxy.errors import BadFrame
 from proxy.limits.bounds import AOR_BYTES
-from workers.cached_answers import CacheDrop, apply_drop
-from workers.clocks import monotonic_ms
 from workers.clusterer.nodes import ways
 from workers.clusterer.topology import Topology
-from workers.internal_messages import InternalMessage
+from workers.runtime.internal_messages import InternalMessage
+from workers.runtime.user_cache import CacheDrop, apply_drop
+from workers.system.clocks import monotonic_ms
 
 _MESSAGE: Final = bytes((InternalMessage.AUTH_DROP,))
 _MAX_PENDING: Final = 10_000

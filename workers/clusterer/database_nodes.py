@@ -15,8 +15,8 @@ from proxy.storage.kinds import (
 from workers.clusterer.nodes import from_rows
 from workers.clusterer.operator_commands import OperatorCommands
 from workers.clusterer.topology import Topology
-from workers.internal_messages import CLUSTERER, InternalMessage
-from workers.storage_client import storage_mailbox
+from workers.runtime.internal_messages import CLUSTERER, InternalMessage
+from workers.runtime.storage_client import storage_mailbox
 
 PATIENCE_MS: Final = 2_000  # for an answer, before the question is put again
 LOOK_MS: Final = 10_000  # between two looks at the table

@@ -13,8 +13,8 @@ from proxy.limits.counters import EVENTS_LOST
 from proxy.storage.kinds import Kind, StorageQuery, encode_question
 from workers.clusterer.nodes import ways
 from workers.clusterer.topology import Topology
-from workers.internal_messages import CLUSTERER, InternalMessage
-from workers.storage_client import storage_mailbox
+from workers.runtime.internal_messages import CLUSTERER, InternalMessage
+from workers.runtime.storage_client import storage_mailbox
 
 SHARED: Final = bytes((InternalMessage.ROWS,))
 EVERYBODY: Final = 0

@@ -10,7 +10,7 @@ import orjson
 
 from proxy.cluster.cluster import Cluster
 from workers.clusterer.topology import Topology
-from workers.internal_messages import InternalMessage
+from workers.runtime.internal_messages import InternalMessage
 from workers.settings.contents import CAPABILITIES, COUNTS
 
 ANSWERS: Final = 32

@@ -18,8 +18,8 @@ from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.shm.gateway_table import FULL, RESIZED, GatewayTable
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.words import get_u16
-from workers.child import Child
-from workers.gateways import GatewaySource, entries
+from workers.runtime.child import Child
+from workers.runtime.gateways import GatewaySource, entries
 
 OTHERS: Final = 1  # the node, as the table has it, that has what is not in our share
 FOR_EVER: Final = 0xFFFF_FFFF

@@ -13,8 +13,6 @@ from typing import Any, Final
 
 from proxy.cluster.cluster import Cluster
 from proxy.shm.table_ids import READER_CLUSTER
-from workers.child import Child, Commit
-from workers.clocks import monotonic_ms, wall_ms
 from workers.clusterer import saved_state
 from workers.clusterer.bus import Bus
 from workers.clusterer.counts import ClusterCounts
@@ -27,8 +25,10 @@ from workers.clusterer.poller import Poller
 from workers.clusterer.report import ClusterReport
 from workers.clusterer.tag_watch import TagWatch
 from workers.clusterer.topology import Topology
-from workers.priority import yield_cpu
+from workers.runtime.child import Child, Commit
 from workers.settings.cluster import PACE, read_secret_key
+from workers.system.clocks import monotonic_ms, wall_ms
+from workers.system.priority import yield_cpu
 
 FRAMES: Final = 8  # taken before the clock is looked at again
 SLICE_MS: Final = 20  # of taking frames, before beats and the rest have their turn

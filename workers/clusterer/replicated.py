@@ -30,9 +30,9 @@ from proxy.shm.process_table import Counters
 from proxy.shm.script_records import ScriptRecords
 from proxy.shm.table_ids import DESTINATIONS, DIALOGS, LOCATION
 from proxy.shm.words import get_u32
-from workers.child import Child
 from workers.clusterer.adapter import Adapter
 from workers.clusterer.store import TableStore
+from workers.runtime.child import Child
 from workers.settings.cluster_rules import dividing_places
 from workers.settings.contents import CONTENTS
 

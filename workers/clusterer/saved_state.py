@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import orjson
 
-from workers.child import Child
+from workers.runtime.child import Child
 from workers.settings.contents import CONTENTS, TABLES
 
 FILE: Final = "cluster.json"

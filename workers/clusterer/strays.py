@@ -10,15 +10,15 @@ from proxy.limits.counters import INBOX_FULL
 from proxy.shm.inbox import FULL, WAKE
 from proxy.sip.scanner import call_id_hash
 from workers.clusterer.nodes import ways
-from workers.internal_messages import inbox_of, owner_of
-from workers.strays import COPY, STRAY, Stray
-from workers.wakeups import add_to
+from workers.runtime.anycast_messages import COPY, STRAY, Stray
+from workers.runtime.internal_messages import inbox_of, owner_of
+from workers.system.wakeups import add_to
 
 if TYPE_CHECKING:
     from proxy.cluster.cluster import Cluster
     from proxy.cluster.frames import Frame
     from proxy.cluster.link import Link
-    from workers.child import Child
+    from workers.runtime.child import Child
 
 
 class StrayMessenger:

@@ -16,8 +16,8 @@ from proxy.cluster.membership import NEVER
 from proxy.cluster.tags import NODE_MASK, TagState
 from proxy.registrar.tombstone_collection import is_crowded
 from proxy.shm.cluster_page import ClusterPage
-from workers.child import Child
-from workers.kernel_addresses import Address, AddressWatch
+from workers.runtime.child import Child
+from workers.system.kernel_addresses import Address, AddressWatch
 from workers.tables.dialogs import opensips_size
 
 HORIZON_MS: Final = 1_000  # between two looks at what may be forgotten

@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine
 from mmap import mmap
 from typing import Any, Final
 
-from workers.logs import Log
+from workers.runtime.logs import Log
 
 READ_BYTES: Final = 65_536
 

@@ -10,8 +10,8 @@ from mmap import PROT_READ, mmap
 from traceback import format_tb
 from typing import Final, NoReturn
 
-from workers.child import Child
 from workers.control.connections import Connections
+from workers.runtime.child import Child
 
 MOST: Final = 4  # at a time; the next ones wait for their turn
 LONGEST_S: Final = 60.0

@@ -18,13 +18,13 @@ from proxy.shm.arena import Arena
 from proxy.shm.page import Page
 from proxy.shm.process_table import ProcessRow, ProcessTable
 from proxy.shm.worker_table import PLACES, WorkerCommand, WorkerPhase, WorkerTable
-from workers.clocks import monotonic_ms, wall_ms
+from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.folder import is_in_use
 
 if TYPE_CHECKING:
     from workers.tables.shared_files import Tables
 
-FIRST_WORKER_ROW: Final = 16  # of the process table, as in workers/log_levels.py
+FIRST_WORKER_ROW: Final = 16  # of the process table, as in workers/runtime/log_levels.py
 FROZEN_MS: Final = 1_000  # without a sign of life of any worker
 SILENT_MS: Final = 700  # the same where the supervisor gives none either: each does twice a second
 HANGS_MS: Final = 2_000  # without one of a single worker, while others live

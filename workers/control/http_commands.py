@@ -18,7 +18,6 @@ from urllib.parse import parse_qsl
 
 import h11
 
-from workers.child import Child
 from workers.control.commands import Commands
 from workers.control.forks import Answer, Forks
 from workers.control.health import judge_now, pages_of
@@ -35,6 +34,7 @@ from workers.control.http_endpoint import (
 )
 from workers.control.markup import STYLE
 from workers.control.page import Page, press
+from workers.runtime.child import Child
 from workers.settings.value_types import Endpoint
 
 Run = Callable[[bytes], Awaitable[Answer]]  # what answers `sipherd ctl`

@@ -20,7 +20,7 @@ import h11
 from proxy.limits.source import source_of
 from workers.control.connections import Connections, Stream
 from workers.control.forks import Answer
-from workers.logs import Log
+from workers.runtime.logs import Log
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 

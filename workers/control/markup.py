@@ -12,7 +12,7 @@ from proxy.shm.event_ring import without_port
 from proxy.tracing.kept_messages import KeptMessage
 from workers.control.commands.command import text
 from workers.control.sentences import Words
-from workers.day_samples import DAY_S, STEP_S, Sample
+from workers.runtime.day_samples import DAY_S, STEP_S, Sample
 
 STYLE: Final = """
 :root{color-scheme:light dark;--ink:#1d2733;--dim:#5c6b7a;--line:#dde3e9;--paper:#fff;

@@ -41,7 +41,6 @@ from proxy.shm.gateway_table import (
     UNHEARD,
 )
 from proxy.shm.process_table import ProcessTable
-from workers.child import Child
 from workers.control.forks import Forks
 from workers.control.health import HealthStatus, judge_now, pages_of
 from workers.control.http_endpoint import (
@@ -53,10 +52,11 @@ from workers.control.http_endpoint import (
     path_of,
 )
 from workers.control.statistics import Statistics, meanings, only_counts_up, private_memory
-from workers.gateways import GatewaySource, entries
-from workers.kernel_sockets import QUEUES, kernel_name, read_text
+from workers.runtime.child import Child
+from workers.runtime.gateways import GatewaySource, entries
 from workers.settings.value_types import Endpoint
-from workers.version import VERSION
+from workers.system.kernel_sockets import QUEUES, kernel_name, read_text
+from workers.system.version import VERSION
 
 Value = float | bool | None  # None: there is nothing to say just now
 Row = dict[str, Any]

@@ -18,7 +18,6 @@ from proxy.dialog.refusers import GATEWAY
 from proxy.errors import ShmError
 from proxy.shm.history import Event, EventKind, History, Thread
 from proxy.tracing.kept_messages import KeptMessage, KeptMessages
-from workers.child import Child
 from workers.control import markup
 from workers.control.commands import Commands
 from workers.control.commands.command import CommandError, text
@@ -26,9 +25,10 @@ from workers.control.commands.history import ASLEEP, AWAY, STATES, THERE, Past, 
 from workers.control.health import Health
 from workers.control.markup import LINKED, Row, link, shown, state_of, table
 from workers.control.sentences import clock, lasting
-from workers.day_samples import DAY_S, samples_in
+from workers.runtime.child import Child
+from workers.runtime.day_samples import DAY_S, samples_in
+from workers.system.version import VERSION
 from workers.tables.folder import DAY, MESSAGES
-from workers.version import VERSION
 
 EVENTS: Final = 60
 FAILURES: Final = 12  # of different kinds

@@ -18,13 +18,13 @@ import orjson
 
 from proxy.errors import SipherdError, TableFull
 from proxy.limits import counters
-from workers.child import Child
 from workers.control.commands import Commands
 from workers.control.commands.command import SERVER_ERROR, CommandError
 from workers.control.connections import Connections, Stream, TooLong
 from workers.control.forks import Answer, Forks
+from workers.runtime.child import Child
+from workers.system.wakeups import Bell
 from workers.tables.folder import CONTROL_SOCKET
-from workers.wakeups import Bell
 
 if TYPE_CHECKING:
     from workers.control.http_endpoint import HttpEndpoint

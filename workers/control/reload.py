@@ -12,7 +12,7 @@ from proxy.errors import ShmError, SipherdError
 from proxy.shm.arena import Arena
 from proxy.shm.page import Page
 from workers.control.client import NoAnswer, NotAllowed, NotRunning
-from workers.reload_outcome import RELOADS, ReloadOutcome
+from workers.runtime.reload_outcome import RELOADS, ReloadOutcome
 from workers.tables.folder import is_in_use, owner_of
 
 PATIENCE_S: Final = 60.0  # a trial may take 30, and new workers 10 more

@@ -16,9 +16,9 @@ import orjson
 
 from proxy.limits import counters, measures
 from proxy.shm.figures import Figures
-from workers.child import Child
-from workers.internal_messages import inbox_of
-from workers.kernel_sockets import read_text
+from workers.runtime.child import Child
+from workers.runtime.internal_messages import inbox_of
+from workers.system.kernel_sockets import read_text
 
 INCREMENTAL: Final = "incremental"
 NON_INCREMENTAL: Final = "non-incremental"

@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 import orjson
 
-from proxy.routing.questions.http_lookup import (
+from proxy.features.lookups.http_lookup import (
     ANSWERED,
     FAILURES,
     PUSH_URL,
@@ -27,12 +27,12 @@ from proxy.routing.questions.http_lookup import (
     HttpQuestion,
     encode_answer,
 )
-from workers.child import Child
-from workers.descriptors import allow_descriptors
-from workers.internal_messages import Deliveries, InternalMessage
 from workers.lookups.unknown_tokens import NOT_SENT, UNKNOWN, is_unknown
 from workers.lookups.webhook import Webhook
-from workers.mailbox import Mailbox
+from workers.runtime.child import Child
+from workers.runtime.internal_messages import Deliveries, InternalMessage
+from workers.runtime.mailbox import Mailbox
+from workers.system.descriptors import allow_descriptors
 
 if TYPE_CHECKING:
     from aiohttp import ClientSession

@@ -27,7 +27,7 @@ from workers.tables.folder import WEBHOOK
 if TYPE_CHECKING:
     from aiohttp import ClientSession
 
-    from workers.child import Child
+    from workers.runtime.child import Child
 
 LOOK_S: Final = 0.2  # between two looks for events
 SHORTEST_S: Final = 1.0  # the first pause after a failure; each further one is twice as long

@@ -23,18 +23,18 @@ from proxy.subscriptions.notifier import Notifier
 from proxy.subscriptions.subscriptions import watched_in
 from proxy.subscriptions.user_calls import UserCalls
 from proxy.versions.hlc import HybridClock
-from workers.dialogs import subscriptions_of
-from workers.internal_messages import InternalMessage, send_to_owner, tell_workers
+from workers.runtime.dialogs import subscriptions_of
+from workers.runtime.internal_messages import InternalMessage, send_to_owner, tell_workers
+from workers.runtime.periodic_loop import take_turns
 from workers.settings.registrar_rules import rules_of
 from workers.tables.users import DOMAINS
-from workers.turns import take_turns
 
 if TYPE_CHECKING:
     from proxy.registrar.binding import Binding
     from proxy.shm.dialog_table import DialogTable
     from proxy.shm.table import Table
     from proxy.subscriptions.subscriptions import Subscriptions
-    from workers.child import Child
+    from workers.runtime.child import Child
 
 TURN_MS: Final = 100
 REST_MS: Final = 2_000  # while nobody watches and nothing changes: the next change ends it

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from proxy.constants import SIP_PORT
-from proxy.routing.next_hop.locate import literal
+from proxy.core.next_hop.locate import literal
 
 HOSTS_FILE = "/etc/hosts"
 

@@ -21,10 +21,10 @@ from workers.settings.script_modules import named_in
 from workers.settings.text_files import as_text
 
 if TYPE_CHECKING:
-    from proxy.routing.auth.policy_passwords import FindPassword
-    from proxy.routing.policy.request import Policy
-    from proxy.routing.server import Work
-    from proxy.routing.worker_context import ReplyHandler
+    from proxy.api.password_source import FindPassword
+    from proxy.api.request import Policy
+    from proxy.core.context import ReplyHandler
+    from proxy.core.runner import Work
 
 # To a handler that nothing runs: its script, the script's names, and the question how many.
 _IDLE_REFERENCES: Final = 3

@@ -6,12 +6,12 @@ import random
 import socket
 from typing import Any
 
+from proxy.core.next_hop.locate import is_name
 from proxy.registrar.push import PushRules
 from proxy.registrar.rules import RegistrarRules
-from proxy.routing.next_hop.locate import is_name
 from proxy.sip.address import Address
 from proxy.storage.modes import MIRRORED
-from workers.child import Child
+from workers.runtime.child import Child
 from workers.settings.hosts_file import HOSTS_FILE, read_hosts
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from proxy.core.context import WorkerContext
+from proxy.core.emergency import EmergencyNames
+from proxy.features.auth.authentication import AuthenticationRules
+from proxy.features.policy_tools.ratelimit import Declared, Ratelimit
 from proxy.limits.algorithms import number_of
-from proxy.routing.auth.authentication import AuthenticationRules
-from proxy.routing.emergency import EmergencyNames
-from proxy.routing.ratelimit import Declared, Ratelimit
-from proxy.routing.worker_context import WorkerContext
 from proxy.script_tables.table import ScriptTable, Writer
 from proxy.shm.pipes import Pipes
 from proxy.shm.process_table import Counters

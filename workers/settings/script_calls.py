@@ -14,9 +14,9 @@ from pathlib import Path
 from types import FunctionType
 from typing import Final, NamedTuple
 
-from proxy.routing.reply import Reply
+from proxy.core.reply import Reply
+from proxy.core.runner import Server
 from proxy.routing.request import Request
-from proxy.routing.server import Server
 from workers.settings.policy_script import Script, source_of
 from workers.settings.script_modules import modules_of
 from workers.settings.script_types import Function, Member, members

@@ -19,12 +19,12 @@ from pathlib import Path
 from types import CodeType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from proxy.core.runner import Server
 from proxy.dialog.profiles import UNDECLARED
 from proxy.errors import ConfigError
-from proxy.routing.questions.sql import Value, encode_change, encode_query
+from proxy.features.lookups.sql_query import Value, encode_change, encode_query
 from proxy.routing.request import Request
-from proxy.routing.server import Server
-from workers.gateways import ROUTING, WHOLE
+from workers.runtime.gateways import ROUTING, WHOLE
 from workers.settings.policy_script import Script, compile_script
 from workers.settings.script_calls import HANDLERS, NAMES, ScriptCalls
 from workers.settings.script_doubts import doubts_of, is_starred

@@ -10,7 +10,7 @@ from importlib import import_module
 from inspect import Parameter, Signature
 from typing import Final, NamedTuple
 
-from workers.plain_sources import ROOT
+from workers.system.pure_python import ROOT
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 OURS: Final = ("proxy.", "workers.")

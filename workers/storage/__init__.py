@@ -5,7 +5,7 @@ SQLAlchemy and the driver are imported in the process itself, after the fork: no
 
 from __future__ import annotations
 
-from workers.child import Child, load_run
+from workers.runtime.child import Child, load_run
 
 
 def run(child: Child) -> int:

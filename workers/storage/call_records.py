@@ -18,11 +18,11 @@ from sqlalchemy import Column, Connection, MetaData, Table, delete, insert, sele
 
 from proxy.constants import reason_phrase
 from proxy.storage import schema
-from workers.child import Child
-from workers.rotated_files import latest_files
+from workers.runtime.child import Child
 from workers.storage.database import BadStatement, Database
 from workers.storage.database_clock import DatabaseClock
 from workers.storage.reachable import Unavailable
+from workers.system.rotated_files import latest_files
 
 LINES: Final = 500  # of one transaction
 BLOCK_BYTES: Final = 1 << 20

@@ -15,7 +15,7 @@ from proxy.shm.change_reader import Change
 from proxy.shm.table_ids import DIALOGS, LOCATION
 from proxy.storage.modes import MIRRORED
 from proxy.storage.products import product_of
-from workers.child import Child
+from workers.runtime.child import Child
 from workers.storage.database import Database
 from workers.storage.dialog_mirror import DialogMirror
 from workers.storage.followed_table import FollowedTable

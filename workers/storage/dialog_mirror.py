@@ -22,7 +22,7 @@ from proxy.shm.profile_table import ProfileTable
 from proxy.shm.table_ids import DIALOGS
 from proxy.storage import statements
 from proxy.versions.hlc import HybridClock
-from workers.child import Child
+from workers.runtime.child import Child
 from workers.storage.database import BadSchema, Database
 from workers.storage.mirror import Mirror, version_at
 from workers.storage.reachable import Unavailable

@@ -8,7 +8,7 @@ from typing import ClassVar, Final, Generic, TypeVar
 from proxy.limits import counters as ids
 from proxy.shm.in_parts import in_parts
 from proxy.shm.table import Table
-from workers.child import Child
+from workers.runtime.child import Child
 from workers.storage.reachable import Reachable
 
 BATCH: Final = 2_000  # records gone through at a time

@@ -19,7 +19,7 @@ from proxy.gateways.route_book import LONGEST
 from proxy.gateways.routes import ALWAYS, Carrier, Listed, Rule
 from proxy.limits.bounds import GATEWAY_NAME_BYTES, GATEWAYS
 from proxy.registrar.domains import plain_domain
-from workers.recurrence import parse
+from workers.runtime.recurrence import parse
 from workers.settings.gateways import checked_params, checked_uri
 from workers.settings.media import ENGINES, IN_SET, OPENSIPS_PORT, checked_engine
 from workers.settings.value_types import Endpoint, parse_endpoint

@@ -17,17 +17,17 @@ import orjson
 from sqlalchemy import Connection, inspect, text
 
 from proxy.errors import ShmError
+from proxy.features.auth.address_groups import entry_of
+from proxy.features.policy_tools.dialplan import COLUMNS as DIALPLAN
+from proxy.features.policy_tools.dialplan import rule_of
 from proxy.gateways.gateway import GatewayEntry
 from proxy.gateways.route_book import RouteBook
 from proxy.gateways.routes import Carrier
-from proxy.routing.auth.address_groups import entry_of
-from proxy.routing.dialplan import COLUMNS as DIALPLAN
-from proxy.routing.dialplan import rule_of
 from proxy.shm.arena import Arena
 from proxy.storage.kinds import StorageQuery
-from workers.child import Child, Commit
-from workers.gateways import ROUTING, book_file
-from workers.media_engines import PUBLISHED
+from workers.runtime.child import Child, Commit
+from workers.runtime.gateways import ROUTING, book_file
+from workers.runtime.media_relays import PUBLISHED
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
 from workers.storage.database import BadStatement, Database

@@ -42,7 +42,7 @@ from proxy.registrar.tombstones import name_of, stands_for_all
 from proxy.shm.table_ids import LOCATION
 from proxy.storage import schema, statements
 from proxy.storage.refusals import mark_of
-from workers.child import Child
+from workers.runtime.child import Child
 from workers.storage.database import BadSchema, BadStatement, Database
 from workers.storage.database_clock import DatabaseClock
 from workers.storage.database_errors import Fault, fault_of, sentence

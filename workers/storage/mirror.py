@@ -18,13 +18,13 @@ from proxy.registrar.row_refreshes import Refresh
 from proxy.registrar.rows import Row
 from proxy.shm.table import Table
 from proxy.storage.statements import Versioned, delete_known, page
-from workers.child import Child
-from workers.clocks import wall_ms
+from workers.runtime.child import Child
 from workers.storage.database import BadSchema, BadStatement, Database
 from workers.storage.farewell import left_since
 from workers.storage.followed_table import BATCH, FollowedTable
 from workers.storage.reachable import Unavailable
 from workers.storage.row_writer import DELETED, RowWriter, kind_of, parts
+from workers.system.clocks import wall_ms
 
 COUNTER_BITS: Final = 16
 ROWS: Final = 500  # read at a time

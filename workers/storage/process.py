@@ -20,9 +20,9 @@ from typing import Any, Final, NamedTuple
 import orjson
 from sqlalchemy import text
 
+from proxy.features.lookups.sql_query import Value, decode_query
 from proxy.limits import counters as ids
 from proxy.limits.bounds import SQL_ANSWER_BYTES, SQL_ROWS
-from proxy.routing.questions.sql import Value, decode_query
 from proxy.shm.change_reader import ChangeReader
 from proxy.shm.continuity import vouch
 from proxy.shm.table import Table
@@ -31,9 +31,8 @@ from proxy.storage.kinds import Fields, Kind, Status, StorageQuery, decode_quest
 from proxy.storage.modes import DELAYED, MIRRORED, PROMPT, SHUTDOWN, SQL_ONLY
 from proxy.storage.refusals import RefusalLog
 from proxy.storage.status import SETTLED
-from workers.child import Child, Commit
-from workers.internal_messages import InternalMessage, tell_workers
-from workers.kernel_addresses import Address, AddressWatch
+from workers.runtime.child import Child, Commit
+from workers.runtime.internal_messages import InternalMessage, tell_workers
 from workers.settings import contents
 from workers.settings.sections import Config
 from workers.storage.call_records import CallRecords
@@ -55,7 +54,8 @@ from workers.storage.reachable import Unavailable
 from workers.storage.row_readers import RowReaders
 from workers.storage.sql_only import SqlOnly
 from workers.storage.user_groups import UserGroups
-from workers.wakeups import add_to
+from workers.system.kernel_addresses import Address, AddressWatch
+from workers.system.wakeups import add_to
 
 NOTES: Final = 5_000  # of one transaction, at most
 QUESTIONS: Final = 50  # answered between two transactions

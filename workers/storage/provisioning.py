@@ -48,16 +48,16 @@ from proxy.storage.row_messages import (
     size_of,
 )
 from proxy.storage.statements import keep_notes
-from workers.child import Child
-from workers.clocks import wall_ms
-from workers.internal_messages import CLUSTERER, InternalMessage, send_internal
-from workers.logs import Log
+from workers.runtime.child import Child
+from workers.runtime.internal_messages import CLUSTERER, InternalMessage, send_internal
+from workers.runtime.logs import Log
 from workers.storage.database import BadStatement, Database
 from workers.storage.provisioned_table import PAGE, ProvisionedTable, Seen, SeenPage, Stored
 from workers.storage.reachable import Unavailable
 from workers.storage.row_readers import RowReaders
 from workers.storage.row_writer import kind_of, parts
-from workers.wakeups import add_to
+from workers.system.clocks import wall_ms
+from workers.system.wakeups import add_to
 
 LOOK_S: Final = 1.0  # between two looks at the tables, or
 SHARE: Final = 4  # times as long as the last one took

@@ -13,11 +13,11 @@ from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.expression import Executable
 from sqlalchemy.sql.functions import FunctionElement
 
-from proxy.routing.dialplan import COLUMNS as DIALPLAN
+from proxy.features.policy_tools.dialplan import COLUMNS as DIALPLAN
 from proxy.storage import schema
 from proxy.storage.kinds import Fields, Kind, Part, Status, StorageQuery, encode_part, field_of
-from workers.child import Child
-from workers.internal_messages import Deliveries, InternalMessage
+from workers.runtime.child import Child
+from workers.runtime.internal_messages import Deliveries, InternalMessage
 from workers.storage.database import BadSchema, BadStatement, UnknownLetters
 from workers.storage.database_set import DatabaseSet
 from workers.storage.reachable import Unavailable

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from workers.logs import Log
+from workers.runtime.logs import Log
 
 FIRST_DELAY_S: Final = 0.25
 LONGEST_DELAY_S: Final = 5.0

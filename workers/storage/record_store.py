@@ -18,7 +18,7 @@ from sqlalchemy.engine import make_url
 from proxy.limits.counters import CDB_SLOW_QUERIES, CDB_TOTAL_QUERIES
 from proxy.shm.process_table import Counters
 from proxy.storage.products import product_of
-from workers.logs import Log
+from workers.runtime.logs import Log
 from workers.storage.database import SLOW_S, shown
 from workers.storage.documents import Document
 from workers.storage.reachable import Reachable, Unavailable

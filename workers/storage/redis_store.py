@@ -15,7 +15,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from workers.logs import Log
+from workers.runtime.logs import Log
 from workers.storage.documents import BEGINS, DIGITS
 from workers.storage.record_store import (
     CONNECT_S,

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Final
 
+from proxy.features.auth.user_queries import AliasQuestion, UrisQuestion
 from proxy.registrar.domains import plain_domain
-from proxy.routing.auth.user_questions import AliasQuestion, UrisQuestion
 from proxy.storage.kinds import Kind, StorageQuery
-from workers.cached_answers import cache_of, forget_all, kept_under
-from workers.child import Child
-from workers.gateways import ROUTING
-from workers.internal_messages import InternalMessage, send_internal
+from workers.runtime.child import Child
+from workers.runtime.gateways import ROUTING
+from workers.runtime.internal_messages import InternalMessage, send_internal
+from workers.runtime.user_cache import cache_of, forget_all, kept_under
 from workers.storage.gateway_tables import GatewayTables
 from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS
 

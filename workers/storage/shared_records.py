@@ -19,7 +19,7 @@ from proxy.registrar.expire import ExpiryHorizon
 from proxy.registrar.record import binding_count
 from proxy.shm.layout import NOBODY
 from proxy.shm.table_ids import LOCATION
-from workers.child import Child
+from workers.runtime.child import Child
 from workers.storage.documents import (
     CODEC,
     document_of,

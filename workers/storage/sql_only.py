@@ -29,8 +29,7 @@ from proxy.storage import statements
 from proxy.storage.kinds import Status, StorageQuery
 from proxy.storage.schema import location
 from proxy.versions.hlc import HybridClock
-from workers.child import Child
-from workers.clocks import wall_ms
+from workers.runtime.child import Child
 from workers.settings.registrar_rules import rules_of
 from workers.storage.database import BadSchema, BadStatement, UnknownLetters
 from workers.storage.database_clock import DatabaseClock
@@ -39,6 +38,7 @@ from workers.storage.mirror import default_domain, home_left_out, version_at
 from workers.storage.query_handlers import QueryHandler
 from workers.storage.reachable import Unavailable
 from workers.storage.row_writer import RowWriter, kind_of
+from workers.system.clocks import wall_ms
 from workers.tables.location import private_location
 from workers.tables.users import DOMAINS
 

@@ -13,7 +13,7 @@ import time
 from contextlib import suppress
 from typing import Any
 
-from workers.logs import Log
+from workers.runtime.logs import Log
 from workers.storage.followed_table import FollowedTable
 from workers.storage.reachable import Reachable, Unavailable
 

@@ -11,11 +11,11 @@ from typing import Any, Final
 
 from sqlalchemy import bindparam, select
 
+from proxy.features.auth.result_cache import FOUND, AnswerCache
+from proxy.features.auth.user_queries import SubscriberQuestion
 from proxy.registrar.domains import plain_domain
-from proxy.routing.auth.answer_cache import FOUND, AnswerCache
-from proxy.routing.auth.user_questions import SubscriberQuestion
 from proxy.storage import schema
-from workers.child import Child
+from workers.runtime.child import Child
 from workers.storage.database import BadStatement
 from workers.storage.database_set import DatabaseSet
 from workers.storage.query_handlers import CREDENTIALS, fields_of

@@ -7,7 +7,7 @@ from proxy.shm.process_table cimport Counters
 from proxy.shm.shards cimport Shards
 from proxy.sip.address cimport Address
 from proxy.sip.scanner cimport call_id_hash
-from workers.wakeups cimport wake_owners
+from workers.system.wakeups cimport wake_owners
 
 cdef int INTERNAL_LISTENER, HANDED_OFF, INBOX_FULL, FULL, WAKE
 cdef bytes RESPONSE, UNSENT

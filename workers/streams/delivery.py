@@ -10,9 +10,9 @@ from proxy.shm.draining_calls import DrainingCalls
 from proxy.shm.inbox import FULL, WAKE, Inbox
 from proxy.sip.address import Address
 from proxy.sip.scanner import call_id_hash
-from workers.child import Child
-from workers.internal_messages import InternalMessage, inbox_of, kept_of
-from workers.wakeups import wake_owners
+from workers.runtime.child import Child
+from workers.runtime.internal_messages import InternalMessage, inbox_of, kept_of
+from workers.system.wakeups import wake_owners
 
 RESPONSE: Final = b"SIP/2.0 "
 UNSENT: Final = bytes([InternalMessage.UNSENT])

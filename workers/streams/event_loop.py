@@ -37,11 +37,11 @@ if TYPE_CHECKING:
     from proxy.shm.flows import FlowTable
     from proxy.shm.process_table import Counters
     from proxy.streams.head import Head
-    from workers.logs import Log
-    from workers.mailbox import Mailbox
-    from workers.stream_listeners import StreamListener
+    from workers.runtime.logs import Log
+    from workers.runtime.mailbox import Mailbox
     from workers.streams.delivery import Delivery
     from workers.streams.greeting import Greeter
+    from workers.system.stream_listeners import StreamListener
 
 OUT: Final = select.EPOLLOUT
 LARGEST_FD: Final = 0x7FFFFFFF

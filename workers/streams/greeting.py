@@ -17,8 +17,8 @@ from workers.streams.tls import TlsLayer
 if TYPE_CHECKING:
     from workers.settings.certificates import Certificates
     from workers.settings.streams import StreamSettings
-    from workers.stream_listeners import StreamListener
     from workers.streams.upgrade import WebSocketUpgrade
+    from workers.system.stream_listeners import StreamListener
 
 
 class Greeter:

@@ -30,9 +30,9 @@ if not cython.compiled:
 if TYPE_CHECKING:
     from proxy.shm.flows import FlowTable
     from proxy.shm.process_table import Counters
-    from workers.logs import Log
-    from workers.stream_listeners import StreamListener
+    from workers.runtime.logs import Log
     from workers.streams.delivery import Delivery
+    from workers.system.stream_listeners import StreamListener
 
 WATCH_S: Final = 20.0  # between two looks at a connection
 CONNECT_S: Final = 4.0

@@ -14,9 +14,7 @@ from proxy.limits.source import Trusted
 from proxy.shm.flows import NOBODY
 from proxy.streams.admission import Admission, Bounds
 from proxy.streams.repetition import LAST_S
-from workers import memory, priority
-from workers.child import Child, Commit
-from workers.descriptors import allow_descriptors
+from workers.runtime.child import Child, Commit
 from workers.settings.certificates import Certificates
 from workers.settings.sections import Config
 from workers.settings.streams import possible_connections
@@ -24,6 +22,8 @@ from workers.streams.delivery import Delivery
 from workers.streams.event_loop import StreamLoop
 from workers.streams.greeting import Greeter
 from workers.streams.tickets import share_tickets
+from workers.system import memory, priority
+from workers.system.descriptors import allow_descriptors
 
 BEAT_S = 0.1
 GARBAGE = 50_000  # objects more than before, until a search: what is let go leaves no rings

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.errors import SipherdError
 from proxy.shm.worker_table import PLACES, WorkerCommand, WorkerPhase
-from workers.child import BOOT_DEADLINE_S, ChildSpec
-from workers.log_levels import FIRST_WORKER_ROW
+from workers.runtime.child import BOOT_DEADLINE_S, ChildSpec
+from workers.runtime.log_levels import FIRST_WORKER_ROW
 from workers.settings.value_types import Endpoint
 from workers.supervisor.slots import FOREVER, Children, Generation, GenerationStep, Slot
-from workers.wakeups import add_to
+from workers.system.wakeups import add_to
 
 if TYPE_CHECKING:
     from workers.supervisor.resources import Resources

@@ -18,7 +18,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from proxy.limits import counters
-from workers.child import BOOT_DEADLINE_S, ExitCode, run_target
+from workers.runtime.child import BOOT_DEADLINE_S, ExitCode, run_target
 from workers.supervisor import signals
 from workers.supervisor.generations import Generations, ring
 from workers.supervisor.reload import Reload
@@ -30,7 +30,7 @@ from workers.supervisor.steps import Steps, Until
 from workers.supervisor.system import REFUSED, System, reason_of
 from workers.supervisor.trial import Trial
 from workers.supervisor.upgrade import Upgrade
-from workers.version import FOLDER, VERSION
+from workers.system.version import FOLDER, VERSION
 
 if TYPE_CHECKING:
     from workers.supervisor.generations import Generations

@@ -15,10 +15,9 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.errors import ConfigError, SipherdError
 from proxy.limits import counters
-from workers import memory, priority
-from workers.child import ExitCode
-from workers.reload_outcome import ReloadOutcome
-from workers.revision import ConfigRevision, RevisionBoard
+from workers.runtime.child import ExitCode
+from workers.runtime.reload_outcome import ReloadOutcome
+from workers.runtime.revision import ConfigRevision, RevisionBoard
 from workers.settings.file import load
 from workers.settings.live import changes, fixed, moved
 from workers.settings.policy_script import compile_script, run_script
@@ -26,6 +25,7 @@ from workers.supervisor.slots import Slot
 from workers.supervisor.steps import Steps, Until
 from workers.supervisor.system import REFUSED, reason_of
 from workers.supervisor.trial import NO_MEMORY, SAID_BYTES, Trial
+from workers.system import memory, priority
 
 if TYPE_CHECKING:
     from workers.settings.sections import Config

@@ -20,12 +20,11 @@ from proxy.limits import counters
 from proxy.shm.changes import READERS
 from proxy.shm.worker_table import PLACES
 from proxy.sip.address import Address
-from workers import priority
-from workers.child import Child, set_title
-from workers.log_levels import LEVELS, LogLevels
-from workers.logs import Log, LogPipe, LogSink, LogStyle
-from workers.mailbox import Mailbox
-from workers.revision import ConfigRevision, RevisionBoard
+from workers.runtime.child import Child, set_title
+from workers.runtime.log_levels import LEVELS, LogLevels
+from workers.runtime.logs import Log, LogPipe, LogSink, LogStyle
+from workers.runtime.mailbox import Mailbox
+from workers.runtime.revision import ConfigRevision, RevisionBoard
 from workers.settings.policy_script import compile_script
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
@@ -35,12 +34,13 @@ from workers.supervisor.sockets import SocketGroup, is_here, kept_name, open_gro
 from workers.supervisor.steering import steer
 from workers.supervisor.systemd import ServiceManager, let_go
 from workers.supervisor.upgrade_state import ProgramHistory
+from workers.system import priority
+from workers.system.version import FOLDER, VERSION
+from workers.system.wakeups import add_to
 from workers.tables.folder import lock_folder, node_secret, prepare_folder
 from workers.tables.limits import declare_pipes
 from workers.tables.shared_files import Tables, open_tables
 from workers.tables.streams import STREAMS, StreamTables
-from workers.version import FOLDER, VERSION
-from workers.wakeups import add_to
 
 SUPERVISOR: Final = "supervisor"
 LOOKUPS_BYTES: Final = 1 << 20  # of questions that are on their way to the web servers

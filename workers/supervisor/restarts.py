@@ -6,7 +6,7 @@ import signal
 from dataclasses import dataclass
 from typing import Final
 
-from workers.child import BOOT_DEADLINE_S, ExitCode
+from workers.runtime.child import BOOT_DEADLINE_S, ExitCode
 from workers.supervisor.slots import Exit, Slot
 
 FREE_FAILURES: Final = 5  # crashes within the window that are made good at once

@@ -8,7 +8,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Final
 
-from workers.child import ChildSpec, ExitCode
+from workers.runtime.child import ChildSpec, ExitCode
 from workers.settings.value_types import Endpoint
 
 

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from proxy.errors import SocketError
-from workers.kernel_sockets import socket_for, why_refused
 from workers.settings.value_types import Endpoint
+from workers.system.kernel_sockets import socket_for, why_refused
 
 # Not named by Python 3.11's socket module.
 SO_RCVBUFFORCE: Final = 33

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from proxy.constants import FNV_OFFSET, FNV_PRIME
 from proxy.shm.shards import SHARDS
-from workers import bpf
+from workers.system import bpf
 
 if TYPE_CHECKING:
-    from workers.logs import Log
+    from workers.runtime.logs import Log
     from workers.supervisor.sockets import SocketGroup
 
 Line = tuple[int, int | str, int, int | str] | str  # an instruction, or the name of a place

@@ -11,10 +11,10 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from proxy.errors import SipherdError
-from workers import priority
-from workers.child import ExitCode
+from workers.runtime.child import ExitCode
 from workers.supervisor import signals
 from workers.supervisor.slots import Exit
+from workers.system import priority
 
 # What a refusal of the system is raised as; for want of memory the interpreter itself may fail.
 REFUSED: Final = (OSError, MemoryError, SystemError)

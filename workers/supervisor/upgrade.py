@@ -18,8 +18,7 @@ import orjson
 
 from proxy.errors import SipherdError
 from proxy.limits import counters
-from workers.child import BOOT_DEADLINE_S
-from workers.plain_sources import end_permission
+from workers.runtime.child import BOOT_DEADLINE_S
 from workers.supervisor.generations import ring
 from workers.supervisor.reload import wanted_workers
 from workers.supervisor.slots import Children, Exit, Slot
@@ -29,8 +28,9 @@ from workers.supervisor.trial import Trial
 from workers.supervisor.upgrade_environment import TRIAL
 from workers.supervisor.upgrade_restore import state_of
 from workers.supervisor.upgrade_state import Program, UpgradeState, hand_over, returned
+from workers.system.pure_python import end_permission
+from workers.system.version import FOLDER, VERSION
 from workers.tables.streams import STREAMS
-from workers.version import FOLDER, VERSION
 
 if TYPE_CHECKING:
     from workers.supervisor.generations import Generations

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Final
 
 from proxy.errors import SipherdError
-from workers.child import ChildSpec
-from workers.log_levels import LogLevels
-from workers.logs import LogPipe, LogSink
-from workers.mailbox import Mailbox
-from workers.revision import ConfigRevision, RevisionBoard
+from workers.runtime.child import ChildSpec
+from workers.runtime.log_levels import LogLevels
+from workers.runtime.logs import LogPipe, LogSink
+from workers.runtime.mailbox import Mailbox
+from workers.runtime.revision import ConfigRevision, RevisionBoard
 from workers.settings.live import fixed, moved
 from workers.settings.policy_script import compile_script
 from workers.settings.sections import Config

@@ -17,10 +17,10 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationEr
 
 from proxy.errors import SipherdError
 from proxy.limits import counters
-from workers import priority
 from workers.supervisor.slots import GenerationStep
 from workers.supervisor.upgrade_environment import TRIAL, VARIABLE
-from workers.version import VERSION
+from workers.system import priority
+from workers.system.version import VERSION
 
 FORM: Final = 1
 # Of how the processes of a node talk to each other, beyond the layouts of files: messages,

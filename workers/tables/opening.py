@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from proxy.shm.arena import Arena
-from workers.logs import Log
+from workers.runtime.logs import Log
 from workers.settings.sections import Config
 from workers.tables.folder import read_boot_id
 

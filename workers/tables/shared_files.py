@@ -39,9 +39,9 @@ from proxy.shm.script_records import ScriptRecords
 from proxy.shm.shards import Shards
 from proxy.shm.sources import Sources
 from proxy.shm.worker_table import PLACES, WorkerCommand, WorkerTable
-from workers.log_levels import ROWS
-from workers.logs import Log
-from workers.reload_outcome import RELOADS
+from workers.runtime.log_levels import ROWS
+from workers.runtime.logs import Log
+from workers.runtime.reload_outcome import RELOADS
 from workers.settings.sections import Config
 from workers.tables import (
     cluster,
@@ -123,7 +123,7 @@ class Tables:
     storage: Page  # what the storage process says of itself
     events: Inbox | None  # for the history, which the timekeeper writes
     refusals: Page  # which registrations the database has refused (proxy/storage/refusals.py)
-    reloads: Page  # what has come of the last one (workers/reload_outcome.py)
+    reloads: Page  # what has come of the last one (workers/runtime/reload_outcome.py)
     cluster_status: Page | None  # what the clusterer says of itself; None: no [cluster]
     cluster: ClusterPage | None  # for whom this node acts
     gateways: GatewayTable

@@ -11,9 +11,9 @@ from typing import Final
 from proxy.shm.arena import Arena
 from proxy.shm.flows import Flows, FlowTable
 from proxy.sip.address import Address
-from workers.mailbox import Mailbox
+from workers.runtime.mailbox import Mailbox
 from workers.settings.sections import Config
-from workers.stream_listeners import StreamListener, endpoints_of, open_listeners
+from workers.system.stream_listeners import StreamListener, endpoints_of, open_listeners
 
 STREAMS: Final = "streams"  # the role of its processes
 PLACES: Final = 8  # of streams processes: those that serve, and those that are leaving

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeVar
 
-from proxy.routing.auth.answer_cache import AnswerCache
+from proxy.features.auth.result_cache import AnswerCache
 from proxy.shm.answer_table import AnswerTable
 from proxy.shm.nonce_table import NonceTable
 from proxy.shm.row_page import RowPage

@@ -8,16 +8,16 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
+from proxy.api.periodic_tasks import TimedWork
 from proxy.constants import TRANSPORTS
+from proxy.core.context import WorkerContext
+from proxy.features.lookups.http_lookup import PUSH_URL
+from proxy.features.media.anchoring import Anchoring
+from proxy.features.media.bencode import Value, decoded, encoded
+from proxy.features.media.relays import MediaEngines
+from proxy.features.push.wake_up import Waker
+from proxy.features.stored_requests.request_store import KeptRequests
 from proxy.limits.bounds import SCRIPT_TIMERS
-from proxy.routing.kept_requests import KeptRequests
-from proxy.routing.media.anchoring import Anchoring
-from proxy.routing.media.bencode import Value, decoded, encoded
-from proxy.routing.media.engines import MediaEngines
-from proxy.routing.questions.http_lookup import PUSH_URL
-from proxy.routing.timed_work import TimedWork
-from proxy.routing.waking import Waker
-from proxy.routing.worker_context import WorkerContext
 from proxy.script_tables.table import ScriptTable
 from proxy.shm.gateway_table import GatewayTable
 from proxy.shm.location_table import LocationTable
@@ -26,7 +26,7 @@ from proxy.shm.pipes import Pipes
 from proxy.shm.script_records import ScriptRecords
 from proxy.shm.timed_runs import TimedRuns
 from proxy.transaction.timers import Timed
-from workers.media_engines import engine_sets, gateways_in
+from workers.runtime.media_relays import engine_sets, gateways_in
 from workers.settings.media import MediaSettings
 from workers.settings.registrar_rules import options_of
 from workers.settings.routing_rules import pipes_of, tables_of, use_limits

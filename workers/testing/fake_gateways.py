@@ -10,17 +10,17 @@ import orjson
 
 from proxy.dialog.profiles import GATEWAY
 from proxy.errors import SipherdError
+from proxy.features.gateways.addresses import GatewayAddresses
 from proxy.gateways import health
 from proxy.gateways.route_book import RouteBook
 from proxy.gateways.routes import ALWAYS, Router, Rule
 from proxy.limits.bounds import GATEWAYS
-from proxy.routing.gateway_addresses import GatewayAddresses
 from proxy.shm.gateway_table import DISABLED, GatewayTable
-from workers.gateways import GatewaySource, gateways_from, rules_from, switch, take_names
+from workers.runtime.gateways import GatewaySource, gateways_from, rules_from, switch, take_names
 from workers.settings.gateways import GatewaySetSettings
 
 if TYPE_CHECKING:
-    from proxy.routing.gateways import Gateways
+    from proxy.features.gateways.failover import Gateways
     from workers.testing.fake_worker import FakeWorker
 
 ELSEWHERE: Final = 2  # the node that has the calls which a test gives to a gateway

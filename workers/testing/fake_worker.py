@@ -13,21 +13,21 @@ from pathlib import Path
 from typing import Any, Final
 
 from proxy.constants import TRANSPORTS
+from proxy.core.context import WorkerContext
+from proxy.core.local_names import Identity
+from proxy.core.next_hop.locate import Located, NextHop, known_hop
+from proxy.core.proxy_core import ProxyCore
+from proxy.core.signing.signer import Signer
 from proxy.dialog.profiles import Profiles
 from proxy.dialog.store import DialogStore
 from proxy.dialog.tracker import Tracker
+from proxy.features.b2bua.bridges import join_calls
+from proxy.features.b2bua.resume import resume
+from proxy.features.dialog_tracking.call_tracker import track
+from proxy.features.policy_tools.ratelimit import Declared, Ratelimit
 from proxy.limits import counters as ids
 from proxy.limits import measures
 from proxy.registrar.rules import RegistrarRules
-from proxy.routing.core import ProxyCore
-from proxy.routing.dialogs.call_tracker import track
-from proxy.routing.identity import Identity
-from proxy.routing.joints.joints import join_calls
-from proxy.routing.joints.resuming import resume
-from proxy.routing.next_hop.locate import Located, NextHop, known_hop
-from proxy.routing.ratelimit import Declared, Ratelimit
-from proxy.routing.signing.signer import Signer
-from proxy.routing.worker_context import WorkerContext
 from proxy.shm.cluster_page import ClusterPage
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.history import Event
@@ -42,7 +42,7 @@ from proxy.subscriptions.subscriptions import Subscriptions
 from proxy.transaction.layer import TransactionLayer
 from proxy.transaction.states import Stimulus
 from proxy.transaction.timers import TimerConfig
-from workers.dialogs import rules_from
+from workers.runtime.dialogs import rules_from
 from workers.settings.policy_script import Script
 from workers.settings.storage import DialogSettings
 

@@ -29,18 +29,18 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from proxy.api.password_source import PolicyPasswords
 from proxy.constants import SIP_PORT, TRANSPORTS, UDP
+from proxy.core.pending import Pending
 from proxy.errors import BadMessage, SipherdError
+from proxy.features.auth.authentication import Authentication
+from proxy.features.auth.nonce import Nonces
+from proxy.features.auth.result_cache import AnswerCache
+from proxy.features.auth.user_lookup import UserLookup
+from proxy.features.auth.user_queries import ALIAS, SUBSCRIBER
+from proxy.features.lookups.http_lookup import UNREACHABLE, HttpAnswer, HttpLookup, Lookups, failed
+from proxy.features.lookups.sql_query import SqlQueries, decode_query
 from proxy.limits.bounds import SQL_ROWS
-from proxy.routing.auth.answer_cache import AnswerCache
-from proxy.routing.auth.authentication import Authentication
-from proxy.routing.auth.nonce import Nonces
-from proxy.routing.auth.policy_passwords import PolicyPasswords
-from proxy.routing.auth.user_lookup import UserLookup
-from proxy.routing.auth.user_questions import ALIAS, SUBSCRIBER
-from proxy.routing.questions.http_lookup import UNREACHABLE, HttpAnswer, HttpLookup, Lookups, failed
-from proxy.routing.questions.pending import Pending
-from proxy.routing.questions.sql import SqlQueries, decode_query
 from proxy.shm.answer_table import AnswerTable
 from proxy.shm.nonce_table import NonceTable
 from proxy.sip.address import Address
@@ -50,12 +50,12 @@ from proxy.sip.message import Message, parse
 from proxy.sip.patching import ack_for, cancel_for
 from proxy.sip.uri import parse_uri
 from proxy.storage.kinds import Fields, Kind, Status, field_of
+from workers.runtime.storage_client import StorageResult
 from workers.settings.file import load
 from workers.settings.policy_script import load_policy
 from workers.settings.routing_rules import authentication_rules_of
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
-from workers.storage_client import StorageResult
 from workers.testing.configured import (
     AnyTables,
     FakeBans,

@@ -8,8 +8,8 @@ from typing import Final
 
 import orjson
 
-from workers.child import Child
-from workers.day_samples import DAY_S, STEP_S, samples_in
+from workers.runtime.child import Child
+from workers.runtime.day_samples import DAY_S, STEP_S, samples_in
 from workers.tables.folder import DAY
 
 LOOK_S: Final = 10

@@ -31,11 +31,11 @@ from proxy.shm.words import get_u32, put_u32
 from proxy.storage.modes import DELAYED, REALTIME
 from proxy.storage.status import settled
 from proxy.versions.hlc import HybridClock
-from workers.child import Child, Commit
-from workers.dialogs import dialog_rules_of, tracker_of
-from workers.internal_messages import InternalMessage, send_to_owner
-from workers.plain_json import plain_json
-from workers.rotated_files import latest_files
+from workers.runtime.child import Child, Commit
+from workers.runtime.dialogs import dialog_rules_of, tracker_of
+from workers.runtime.internal_messages import InternalMessage, send_to_owner
+from workers.system.rotated_files import latest_files
+from workers.system.terminal_json import plain_json
 from workers.timekeeper.history import HistoryKeeper
 from workers.timekeeper.rest import Rest
 from workers.timekeeper.webhook import AnsweredCalls

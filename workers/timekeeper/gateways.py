@@ -21,10 +21,10 @@ from proxy.shm.flows import OPEN
 from proxy.shm.gateway_table import CHANGED_AT, DOWN, HEARD_AT, MISSES, GatewayTable
 from proxy.shm.history import Event, EventKind
 from proxy.versions.hlc import HybridClock
-from workers.child import Child
-from workers.gateways import GatewaySource, entries, overtaken, switch
-from workers.internal_messages import InternalMessage, send_to_owner
-from workers.recurrence import Recurrences
+from workers.runtime.child import Child
+from workers.runtime.gateways import GatewaySource, entries, overtaken, switch
+from workers.runtime.internal_messages import InternalMessage, send_to_owner
+from workers.runtime.recurrence import Recurrences
 from workers.timekeeper.history import HistoryKeeper
 from workers.timekeeper.registrations import Registrations
 

@@ -18,8 +18,8 @@ from proxy.registrar.witness import expired
 from proxy.shm.event_file import SMALLEST
 from proxy.shm.history import Event, History, Thread
 from proxy.shm.words import get_u32, get_u64
-from workers.child import Child
-from workers.internal_messages import InternalMessage
+from workers.runtime.child import Child
+from workers.runtime.internal_messages import InternalMessage
 from workers.tables.folder import HISTORY
 from workers.timekeeper.day import DayKeeper
 from workers.timekeeper.event_files import open_events

@@ -15,9 +15,9 @@ from typing import Final, NamedTuple
 from proxy.limits import algorithms, counters
 from proxy.limits.feedback import Course, resume, step
 from proxy.shm import pipe_view
-from workers.child import Child
-from workers.kernel_sockets import QUEUES, kernel_name, read_text, waiting_bytes
-from workers.log_levels import FIRST_WORKER_ROW
+from workers.runtime.child import Child
+from workers.runtime.log_levels import FIRST_WORKER_ROW
+from workers.system.kernel_sockets import QUEUES, kernel_name, read_text, waiting_bytes
 
 SAMPLE_S: Final = 0.2  # queues fill and empty in less than a second
 LOAD_S: Final = 1.0

@@ -29,14 +29,14 @@ from proxy.shm.repair import scavenge
 from proxy.shm.table_ids import LOCATION
 from proxy.storage.modes import MIRRORED
 from proxy.storage.status import settled
-from workers.child import Child
+from workers.runtime.child import Child
+from workers.runtime.periodic_loop import take_turns
 from workers.settings.contents import DESTINATIONS, TABLES
 from workers.timekeeper.dialogs import DialogKeeper
 from workers.timekeeper.gateways import GatewayKeeper
 from workers.timekeeper.history import HistoryKeeper, expired_in
 from workers.timekeeper.load import SAMPLE_S, LoadGauge, ProcessLoad
 from workers.timekeeper.rest import Rest
-from workers.turns import take_turns
 
 TURN_S: Final = 1.0
 SWEEP_BATCH: Final = 64  # keys in a stretch

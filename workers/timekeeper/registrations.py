@@ -9,8 +9,7 @@ from typing import Final
 
 import orjson
 
-from proxy.gateways.gateway import GatewayEntry
-from proxy.routing.client.registering import (
+from proxy.features.gateways.registration import (
     CSEQ_STEP,
     FAILED,
     LEAVING,
@@ -20,6 +19,7 @@ from proxy.routing.client.registering import (
     UNREGISTERING,
     GatewayRegistration,
 )
+from proxy.gateways.gateway import GatewayEntry
 from proxy.shm.gateway_table import (
     REGISTER_CSEQ,
     REGISTERED_AS,
@@ -27,9 +27,9 @@ from proxy.shm.gateway_table import (
     REGISTERED_UNTIL,
     REGISTRATION,
 )
-from workers.child import Child
-from workers.gateways import Groups, entries
-from workers.internal_messages import InternalMessage, send_to_owner
+from workers.runtime.child import Child
+from workers.runtime.gateways import Groups, entries
+from workers.runtime.internal_messages import InternalMessage, send_to_owner
 
 EARLY: Final = 0.1  # of its time is left when a registration is renewed
 AGAIN_S: Final = 60  # after a failure

@@ -8,7 +8,7 @@ from proxy.shm.earliest import NEVER, earliest
 
 if TYPE_CHECKING:
     from proxy.shm.table import Table
-    from workers.child import Child
+    from workers.runtime.child import Child
 
 BUCKETS: Final = 4_096  # looked at in a stretch
 

@@ -30,7 +30,7 @@ from workers.tables.folder import WEBHOOK
 from workers.timekeeper.event_files import open_events
 
 if TYPE_CHECKING:
-    from workers.child import Child
+    from workers.runtime.child import Child
 
 AGAIN_S: Final = 5.0  # before a file that cannot be had is tried again
 PATIENCE: Final = 12  # times; then what should be told is lost

@@ -17,13 +17,13 @@ from proxy.limits import bounds
 from proxy.limits.counters import TRACE_DROPS, TRACED
 from proxy.tracing import hep
 from proxy.tracing.traces import CONFIGURED, PAGE, SENT, Trace, decode, encode
-from workers.internal_messages import InternalMessage, tell_workers
+from workers.runtime.internal_messages import InternalMessage, tell_workers
+from workers.runtime.periodic_loop import take_turns
 from workers.tracer.collectors import Collector, collector_of
 from workers.tracer.trace_memory import TraceMemory
-from workers.turns import take_turns
 
 if TYPE_CHECKING:
-    from workers.child import Child, Commit
+    from workers.runtime.child import Child, Commit
 
 BATCH: Final = 500  # messages of a turn
 TURN_MS: Final = 20  # in which messages gather

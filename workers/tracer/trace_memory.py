@@ -8,7 +8,7 @@ from proxy.errors import ShmError, ShmRefused
 from proxy.sip.address import address_from
 from proxy.sip.scanner import find_call_id
 from proxy.tracing.kept_messages import KeptMessage, KeptMessages
-from workers.child import Child
+from workers.runtime.child import Child
 from workers.tables.folder import MESSAGES
 
 FILE_BYTES: Final = 16 << 20

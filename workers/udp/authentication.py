@@ -14,21 +14,21 @@ from typing import Any, Final
 
 import orjson
 
+from proxy.api.password_source import PolicyPasswords
+from proxy.core.context import WorkerContext
+from proxy.core.pending import Late, Pending
 from proxy.errors import ShmError
-from proxy.routing.auth.address_groups import AddressGroups
-from proxy.routing.auth.authentication import Authentication, AuthenticationRules
-from proxy.routing.auth.nonce import Nonces
-from proxy.routing.auth.policy_passwords import PolicyPasswords
-from proxy.routing.auth.user_lookup import UserLookup
-from proxy.routing.auth.user_questions import ALIAS, SUBSCRIBER, URIS, Field
-from proxy.routing.dialplan import Dialplan
-from proxy.routing.questions.pending import Late, Pending
-from proxy.routing.worker_context import WorkerContext
+from proxy.features.auth.address_groups import AddressGroups
+from proxy.features.auth.authentication import Authentication, AuthenticationRules
+from proxy.features.auth.nonce import Nonces
+from proxy.features.auth.user_lookup import UserLookup
+from proxy.features.auth.user_queries import ALIAS, SUBSCRIBER, URIS, Field
+from proxy.features.policy_tools.dialplan import Dialplan
 from proxy.shm.row_page import Row, packed, unpacked
 from proxy.storage.kinds import Kind, Status
 from proxy.transaction.timers import Timed
-from workers.child import Child
-from workers.internal_messages import InternalMessage, send_internal
+from workers.runtime.child import Child
+from workers.runtime.internal_messages import InternalMessage, send_internal
 from workers.settings.phones import AuthSettings
 from workers.settings.routing_rules import authentication_rules_of
 from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS, AccessTables, answers_of

@@ -6,7 +6,7 @@ from proxy.shm.draining_calls cimport DrainingCalls
 from proxy.shm.shards cimport Shards
 from proxy.shm.process_table cimport Counters
 from proxy.sip.scanner cimport call_id_hash
-from workers.wakeups cimport wake_owners
+from workers.system.wakeups cimport wake_owners
 
 cdef int STREAM_LISTENERS, HANDED_OFF, INBOX_FULL, FULL, WAKE
 

@@ -15,7 +15,7 @@ from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import Counters
 from proxy.shm.shards import Shards
 from proxy.sip.scanner import call_id_hash, hash_call_id
-from workers.wakeups import wake_owners
+from workers.system.wakeups import wake_owners
 
 HANDED_OFF = ids.HANDED_OFF
 INBOX_FULL = ids.INBOX_FULL

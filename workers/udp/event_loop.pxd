@@ -1,7 +1,7 @@
 cimport cython
 from proxy.limits.overload cimport Shedder
-from proxy.routing.core cimport ProxyCore
-from proxy.routing.worker_context cimport WorkerContext
+from proxy.core.proxy_core cimport ProxyCore
+from proxy.core.context cimport WorkerContext
 from proxy.shm.flood_guard cimport FloodGuard
 from proxy.shm.inbox cimport Inbox
 from proxy.shm.process_table cimport Counters
@@ -9,7 +9,7 @@ from proxy.transaction.layer cimport Transaction, TransactionLayer
 from workers.udp.dispatch cimport Dispatch
 from workers.udp.stream_sender cimport StreamSender
 from workers.udp.traffic cimport Traffic
-from workers.wakeups cimport Readers
+from workers.system.wakeups cimport Readers
 
 cdef int HANDED_IN, INBOX_WAKEUPS, NEIGHBOUR_DATAGRAMS, RECEIVED_DATAGRAMS
 cdef int SEND_ERRORS, SENT_DATAGRAMS, STALE_DATAGRAMS, TURNS

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from proxy.constants import INTERNAL_LISTENER, TRANSPORTS
+from proxy.core.proxy_core import ProxyCore
 from proxy.limits.counters import (
     HANDED_IN,
     INBOX_WAKEUPS,
@@ -22,15 +23,14 @@ from proxy.limits.counters import (
     STALE_DATAGRAMS,
     TURNS,
 )
-from proxy.routing.core import ProxyCore
 from proxy.shm.flood_guard import FloodGuard
 from proxy.shm.inbox import Inbox
 from proxy.sip.address import Address
 from proxy.transaction.layer import Outgoing
 from proxy.transaction.states import Stimulus
+from workers.system.wakeups import Readers
 from workers.udp.stream_sender import StreamSender
 from workers.udp.traffic import Traffic
-from workers.wakeups import Readers
 
 if TYPE_CHECKING:
     from workers.udp.datagrams import DatagramSocket, Incoming

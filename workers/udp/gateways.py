@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from proxy.cluster.destinations import Destinations
-from proxy.routing.client.probing import Prober
-from proxy.routing.client.registering import GatewayRegistration, Registering
-from proxy.routing.gateway_addresses import GatewayAddresses
-from proxy.routing.worker_context import WorkerContext
-from workers.child import Child
-from workers.gateways import GatewaySource, gateways_from, switch, take_names
-from workers.internal_messages import InternalMessage
-from workers.media_engines import PUBLISHED, engine_sets
+from proxy.core.context import WorkerContext
+from proxy.features.gateways.addresses import GatewayAddresses
+from proxy.features.gateways.health_check import Prober
+from proxy.features.gateways.registration import GatewayRegistration, Registering
+from workers.runtime.child import Child
+from workers.runtime.gateways import GatewaySource, gateways_from, switch, take_names
+from workers.runtime.internal_messages import InternalMessage
+from workers.runtime.media_relays import PUBLISHED, engine_sets
 from workers.settings.sections import Config
 from workers.udp.media import EngineFollower
 

@@ -7,16 +7,16 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from proxy.features.b2bua.resume import resume
+from proxy.features.stored_requests.request_store import KeptRequests, Row
 from proxy.registrar.expire import ExpiryHorizon, alone
-from proxy.routing.joints.resuming import resume
-from proxy.routing.kept_requests import KeptRequests, Row
 from proxy.sip.message import parse
 from proxy.sip.scanner import call_id_hash
-from workers.internal_messages import owner_of
+from workers.runtime.internal_messages import owner_of
 
 if TYPE_CHECKING:
-    from proxy.routing.core import ProxyCore
-    from workers.child import Child
+    from proxy.core.proxy_core import ProxyCore
+    from workers.runtime.child import Child
 
 SWEEP_S: Final = 10.0
 

@@ -24,9 +24,9 @@ from proxy.transaction.states import State
 from workers.udp.draining import DrainingPublisher
 
 if TYPE_CHECKING:
-    from proxy.routing.policy.request import Policy
+    from proxy.api.request import Policy
     from proxy.shm.process_table import Counters
-    from workers.child import Child
+    from workers.runtime.child import Child
     from workers.udp.dispatch import Predecessor
     from workers.udp.event_loop import EventLoop
     from workers.udp.tallies import Tallies

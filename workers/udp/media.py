@@ -9,14 +9,14 @@ from contextlib import suppress
 from typing import Final
 
 from proxy.cluster.destinations import Destinations
+from proxy.core.context import WorkerContext
+from proxy.core.proxy_core import ProxyCore
+from proxy.features.media.anchoring import Anchoring
+from proxy.features.media.relays import MediaEngines
 from proxy.limits.bounds import DATAGRAM_BYTES
-from proxy.routing.core import ProxyCore
-from proxy.routing.media.anchoring import Anchoring
-from proxy.routing.media.engines import MediaEngines
-from proxy.routing.worker_context import WorkerContext
 from proxy.shm.gateway_table import DISABLED
-from workers.child import Child
-from workers.media_engines import (
+from workers.runtime.child import Child
+from workers.runtime.media_relays import (
     EngineSets,
     engines_in,
     gateways_in,

@@ -10,11 +10,11 @@ from proxy.limits.counters import NAT_PINGS, RCV_REPLIES
 from proxy.registrar.edit import Editor
 from proxy.registrar.nat_pings import NatPings
 from proxy.sip.scanner import hash_call_id
-from workers.internal_messages import InternalMessage, send_internal
+from workers.runtime.internal_messages import InternalMessage, send_internal
 
 if TYPE_CHECKING:
-    from proxy.routing.worker_context import WorkerContext
-    from workers.child import Child
+    from proxy.core.context import WorkerContext
+    from workers.runtime.child import Child
     from workers.udp.event_loop import EventLoop
 
 TURN_S: Final = 0.2

@@ -8,7 +8,7 @@ from typing import Final
 from proxy.limits.counters import OVERLOADS
 from proxy.limits.overload import OverloadRules, Shedder
 from proxy.shm.process_table import Counters
-from workers.logs import Log
+from workers.runtime.logs import Log
 from workers.settings.sections import Config
 
 CALM_S: Final = 5  # without pressure, after which it is over

@@ -13,20 +13,20 @@ import time
 from contextlib import suppress
 from functools import partial
 
+from proxy.api.periodic_tasks import TimedWork
 from proxy.constants import TCP, TRANSPORTS, UDP
+from proxy.core.context import WorkerContext
+from proxy.core.next_hop.large_requests import LargeRequests
+from proxy.core.proxy_core import ProxyCore
+from proxy.core.signing.signer import Signer
+from proxy.features.home_nodes.forwarding import Homes
+from proxy.features.lookups.http_lookup import Lookups
+from proxy.features.lookups.sql_query import SqlQueries
+from proxy.features.push.wake_up import Waker
+from proxy.features.sql_location.delayed_responses import DelayedAnswers
+from proxy.features.sql_location.sql_only import SqlOnlyClient
+from proxy.features.stored_requests.request_store import KeptRequests
 from proxy.limits.counters import INBOX_FULL
-from proxy.routing.core import ProxyCore
-from proxy.routing.kept_requests import KeptRequests
-from proxy.routing.next_hop.homes import Homes
-from proxy.routing.next_hop.large_requests import LargeRequests
-from proxy.routing.questions.http_lookup import Lookups
-from proxy.routing.questions.sql import SqlQueries
-from proxy.routing.signing.signer import Signer
-from proxy.routing.storage.delayed_answers import DelayedAnswers
-from proxy.routing.storage.sql_only import SqlOnlyClient
-from proxy.routing.timed_work import TimedWork
-from proxy.routing.waking import Waker
-from proxy.routing.worker_context import WorkerContext
 from proxy.shm.location_table import LocationTable
 from proxy.shm.process_table import Counters
 from proxy.shm.table_ids import READER_STORAGE
@@ -36,14 +36,14 @@ from proxy.storage.modes import PROMPT, SQL_ONLY
 from proxy.storage.refusals import Refusals
 from proxy.transaction.layer import TransactionLayer
 from proxy.transaction.timers import TimerConfig
-from workers import memory, priority
-from workers.child import Child, Commit
-from workers.dialogs import track_calls
-from workers.internal_messages import InternalMessage
-from workers.mailbox import Mailbox
-from workers.memory import MemoryTrimmer
+from workers.runtime.child import Child, Commit
+from workers.runtime.dialogs import track_calls
+from workers.runtime.internal_messages import InternalMessage
+from workers.runtime.mailbox import Mailbox
+from workers.runtime.storage_client import StorageClient, await_storage
 from workers.settings.policy_script import Script, run_script
-from workers.storage_client import StorageClient, await_storage
+from workers.system import memory, priority
+from workers.system.memory import MemoryTrimmer
 from workers.tables.location import private_location
 from workers.udp.authentication import access_of
 from workers.udp.datagrams import DatagramSocket

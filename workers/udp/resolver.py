@@ -17,9 +17,7 @@ from typing import Any, NamedTuple
 import pycares
 
 from proxy.constants import UDP
-from proxy.errors import ConfigError
-from proxy.limits.measures import SLOW_US
-from proxy.routing.next_hop.dns_cache import (
+from proxy.core.next_hop.dns_cache import (
     CLOSED,
     FULL,
     NO_SUCH_HOST,
@@ -30,7 +28,7 @@ from proxy.routing.next_hop.dns_cache import (
     Query,
     Srv,
 )
-from proxy.routing.next_hop.locate import (
+from proxy.core.next_hop.locate import (
     Located,
     NextHop,
     Search,
@@ -40,6 +38,8 @@ from proxy.routing.next_hop.locate import (
     literal,
     locate,
 )
+from proxy.errors import ConfigError
+from proxy.limits.measures import SLOW_US
 from workers.settings.hosts_file import HOSTS_FILE, read_hosts
 
 DNS_PORT = 53

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from proxy.core.local_names import Identity
 from proxy.limits.counters import FLOOD_DISPLACED, FLOOD_STOPPED
-from proxy.routing.identity import Identity
 from proxy.shm.figures import Figures
 from proxy.shm.flood_guard import FloodGuard
-from workers.bans import Bans, bans_of
-from workers.dialogs import dialog_rules_of
+from workers.runtime.bans import Bans, bans_of
+from workers.runtime.dialogs import dialog_rules_of
 from workers.settings.registrar_rules import advertised_of, domains_of, hosts_of, rules_of
 from workers.settings.routing_rules import emergency_names, pipes_of, tables_of, use_limits
 from workers.udp.authentication import use_rules
@@ -18,8 +18,8 @@ from workers.udp.routes import routes_of
 from workers.udp.siblings import siblings_of
 
 if TYPE_CHECKING:
-    from proxy.routing.worker_context import WorkerContext
-    from workers.child import Child
+    from proxy.core.context import WorkerContext
+    from workers.runtime.child import Child
     from workers.settings.policy_script import Script
     from workers.udp.event_loop import EventLoop
 

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from proxy.constants import STREAM_LISTENERS
 from proxy.sip.address import Address
-from workers.kernel_addresses import (
+from workers.system.kernel_addresses import (
     NETLINK_ROUTE,
     AddressTable,
     AddressWatch,

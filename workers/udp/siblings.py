@@ -18,26 +18,26 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
+from proxy.core.request import ServerRequest
 from proxy.dialog.hidden import with_parameters
 from proxy.dialog.layout import AT_INVITE_CSEQ, AT_NODE, AT_OWNER
 from proxy.dialog.states import DialogState
 from proxy.errors import SipherdError
+from proxy.features.stored_requests.request_store import key_of
+from proxy.features.topology_hiding.b2bua_tags import party_of
+from proxy.features.topology_hiding.requests import uncovered
 from proxy.limits.counters import INBOX_FULL
-from proxy.routing.hiding.between import party_of
-from proxy.routing.hiding.requests import uncovered
-from proxy.routing.kept_requests import key_of
-from proxy.routing.server_request import ServerRequest
 from proxy.shm.words import get_u16, get_u32
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import reason_lines
 from proxy.transaction.timers import Timed
-from workers.internal_messages import CLUSTERER, send_internal
-from workers.strays import COPY, STRAY, Stray
+from workers.runtime.anycast_messages import COPY, STRAY, Stray
+from workers.runtime.internal_messages import CLUSTERER, send_internal
 
 if TYPE_CHECKING:
+    from proxy.core.context import WorkerContext
     from proxy.dialog.dialog import Dialog
-    from proxy.routing.worker_context import WorkerContext
-    from workers.child import Child
+    from workers.runtime.child import Child
 
 RESPONSE: Final = b"SIP/2.0 "
 SET_UP: Final = (b"CANCEL ", b"ACK ", b"INVITE ")
@@ -51,7 +51,7 @@ LOOKS: Final = 15  # for as long as news may take
 MOST_EARLY: Final = 1_000
 MOST_ELSEWHERE: Final = 10_000
 LONGEST: Final = 5  # digits of a node's number
-# The number of a node in a nonce (proxy/routing/auth/nonce.py), and not in a cnonce.
+# The number of a node in a nonce (proxy/features/auth/nonce.py), and not in a cnonce.
 ASKED_BY: Final = re.compile(rb'nonce(?<!cnonce)\s*=\s*"[0-9a-f]{12}([0-9a-f]{4})[0-9a-f]{28}"')
 
 

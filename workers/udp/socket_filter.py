@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Final
 from proxy.limits.counters import SHED_UNREAD
 from proxy.limits.overload import DRAWN_BYTES, FACTOR, REFRESH, Shedder
 from proxy.shm.process_table import Counters
-from workers import bpf
+from workers.system import bpf
 
 if TYPE_CHECKING:
-    from workers.logs import Log
+    from workers.runtime.logs import Log
     from workers.udp.datagrams import DatagramSocket
 
 WHOLE: Final = 0xFFFFFFFF

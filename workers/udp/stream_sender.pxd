@@ -5,7 +5,7 @@ from proxy.shm.flows cimport Flows
 from proxy.shm.inbox cimport Inbox
 from proxy.sip.address cimport Address
 from proxy.streams.head cimport is_response
-from workers.wakeups cimport wake_owners
+from workers.system.wakeups cimport wake_owners
 
 cdef int FULL, WAKE, OPEN
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from proxy.routing.worker_context import WorkerContext
+from proxy.core.context import WorkerContext
 from proxy.shm import flows as states
 from proxy.shm import inbox as rings
 from proxy.shm.flows import Flows, FlowTable
@@ -15,7 +15,7 @@ from proxy.sip.patching import new_way_back
 from proxy.streams.head import is_response
 from proxy.transaction.layer import Outgoing
 from proxy.transaction.states import Stimulus
-from workers.wakeups import wake_owners
+from workers.system.wakeups import wake_owners
 
 if TYPE_CHECKING:
     from workers.tables.streams import StreamTables

@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING
 
 from proxy.tracing.selection import Selection
 from proxy.tracing.traces import decode
-from workers.internal_messages import InternalMessage
+from workers.runtime.internal_messages import InternalMessage
 from workers.udp.tap import Tap
 
 if TYPE_CHECKING:
-    from proxy.routing.identity import Identity
-    from proxy.routing.worker_context import WorkerContext
-    from workers.child import Child
+    from proxy.core.context import WorkerContext
+    from proxy.core.local_names import Identity
+    from workers.runtime.child import Child
     from workers.udp.traffic import Traffic
 
 

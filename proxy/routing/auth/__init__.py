@@ -1,1 +1,1 @@
-"""Who may register and call."""
+"""Released import path of `User`."""

@@ -1,1 +1,1 @@
-"""What a policy sees of a request, and running it."""
+"""Released import paths of `Request` and `Reply`."""

@@ -1,5 +1,5 @@
-"""Policies import Reply from here as well."""
+"""Released import path of `Reply`; policies rely on it."""
 
-from proxy.routing.reply import Reply
+from proxy.core.reply import Reply
 
 __all__ = ["Reply"]

@@ -17,9 +17,9 @@ from typing import Any
 
 import pytest
 
+from proxy.api.request import Request
 from proxy.errors import SipherdError
 from proxy.registrar.lookup import target_for
-from proxy.routing.policy.request import Request
 from proxy.sip.header_ids import AUTHORIZATION, PROXY_AUTHORIZATION
 from proxy.sip.message import parse
 from tests.scenarios import policies

@@ -49,8 +49,8 @@ from proxy.dialog.tracker import Tracker
 from proxy.dialog.untold import untold_call
 from proxy.dialog.validation import Validity, validate
 from proxy.errors import Dispatched, ProfileUnknown, TableFull
+from proxy.features.dialog_tracking.call_tracker import silence
 from proxy.limits import counters as ids
-from proxy.routing.dialogs.call_tracker import silence
 from proxy.shm.dialog_table import ID_BLOCK, DialogTable
 from proxy.shm.layout import HEADER_BYTES, LINE
 from proxy.shm.named_values import listed

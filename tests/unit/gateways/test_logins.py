@@ -12,10 +12,10 @@ from proxy.dialog.layout import BYES_OPEN
 from proxy.dialog.profiles import GATEWAY
 from proxy.dialog.states import EndReason
 from proxy.dialog.within import Content
+from proxy.features.b2bua.refer import plan_of
+from proxy.features.uac.dialog_requests import END_HEADERS, OwnRequests
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.gateways.sources import GatewaySources
-from proxy.routing.client.own_requests import END_HEADERS, OwnRequests
-from proxy.routing.joints.referral import plan_of
 from proxy.sip.digest_client import parse
 from proxy.sip.header_ids import CONTACT, FROM, RECORD_ROUTE, TO
 from proxy.sip.headers import parse_contacts

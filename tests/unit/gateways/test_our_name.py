@@ -8,13 +8,13 @@ import pytest
 from pydantic import ValidationError
 
 from proxy.constants import TCP
+from proxy.core.local_names import Identity
 from proxy.gateways.gateway import GatewayEntry
-from proxy.routing.identity import Identity
 from proxy.sip.address import address_by
 from proxy.sip.header_ids import RECORD_ROUTE
 from tests.unit.gateways.test_logins import by_callee
 from tests.unit.routing.bench import with_policy
-from workers.gateways import Group, entry_of, groups_of
+from workers.runtime.gateways import Group, entry_of, groups_of
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
 from workers.testing.policy_kit import PolicyKit
 

@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 import pytest
 from dateutil import rrule
 
-from workers.recurrence import Recurrences, parse
+from workers.runtime.recurrence import Recurrences, parse
 
 BERLIN = "Europe/Berlin|"
 OFFICE = "20260105T080000|20260105T180000||WEEKLY|||MO"

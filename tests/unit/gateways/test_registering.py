@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from proxy.features.gateways.failover import Gateways
+from proxy.features.gateways.registration import STATES, GatewayRegistration, Registering
 from proxy.gateways.gateway import GatewayEntry
-from proxy.routing.client.registering import STATES, GatewayRegistration, Registering
-from proxy.routing.gateways import Gateways
 from proxy.shm.gateway_table import (
     HEARD_AT,
     MISSES,

@@ -13,7 +13,7 @@ from proxy.gateways.route_book import LONGEST, RouteBook
 from proxy.gateways.routes import Router
 from proxy.limits.bounds import GATEWAY_NAME_BYTES, GATEWAYS
 from proxy.storage.schema import METADATA
-from workers.gateways import groups_of, rules_from
+from workers.runtime.gateways import groups_of, rules_from
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
 from workers.settings.media import ENGINES
 from workers.settings.value_types import Endpoint

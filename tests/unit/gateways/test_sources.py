@@ -11,15 +11,15 @@ from typing import Any
 
 import pytest
 
+from proxy.core.next_hop.dns_cache import FULL, NO_SUCH_HOST, SILENT
+from proxy.core.next_hop.locate import Located
+from proxy.features.gateways.addresses import GatewayAddresses
 from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet
 from proxy.gateways.route_book import RouteBook
 from proxy.gateways.sources import GatewaySources
-from proxy.routing.gateway_addresses import GatewayAddresses
-from proxy.routing.next_hop.dns_cache import FULL, NO_SUCH_HOST, SILENT
-from proxy.routing.next_hop.locate import Located
 from proxy.shm.gateway_table import DISABLED, GatewayTable
 from tests.unit.routing.bench import world
-from workers.gateways import (
+from workers.runtime.gateways import (
     GatewaySource,
     Group,
     book_file,

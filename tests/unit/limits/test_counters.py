@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from proxy.core.reject_reasons import COUNTERS
 from proxy.limits import counters, measures
-from proxy.routing.reasons import COUNTERS
 
 LISTS = {"MEASURES", "MEASURES_AT", "COUNT", "SL_CLASS_REPLIES", "TM_CLASS_TRANSACTIONS"}
 

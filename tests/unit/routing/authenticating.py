@@ -7,12 +7,12 @@ import re
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from proxy.routing.auth.answer_cache import AnswerCache
-from proxy.routing.auth.authentication import Authentication, AuthenticationRules
-from proxy.routing.auth.nonce import Nonces
-from proxy.routing.auth.user_lookup import UserLookup
-from proxy.routing.auth.user_questions import ALIAS, SUBSCRIBER, URIS
-from proxy.routing.questions.pending import LATE, Pending
+from proxy.core.pending import LATE, Pending
+from proxy.features.auth.authentication import Authentication, AuthenticationRules
+from proxy.features.auth.nonce import Nonces
+from proxy.features.auth.result_cache import AnswerCache
+from proxy.features.auth.user_lookup import UserLookup
+from proxy.features.auth.user_queries import ALIAS, SUBSCRIBER, URIS
 from proxy.shm.answer_table import AnswerTable
 from proxy.shm.nonce_table import NonceTable
 from proxy.sip.digest_algorithms import MD5, SHA_256

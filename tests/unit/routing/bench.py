@@ -6,10 +6,10 @@ import textwrap
 from pathlib import Path
 from typing import Any
 
+from proxy.core.pending import Pending, Pendings
+from proxy.core.relay import Relay
 from proxy.limits.bounds import PENDINGS
 from proxy.registrar.lookup import Target, lookup
-from proxy.routing.questions.pending import Pending, Pendings
-from proxy.routing.relay import Relay
 from proxy.sip.message import Message, parse
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.routing.auth.address_groups import AddressGroups
-from proxy.routing.policy.request import Request
+from proxy.api.request import Request
+from proxy.features.auth.address_groups import AddressGroups
 from tests.unit.routing.bench import CALLER, request, world
 
 ROWS: list[list[bytes | None]] = [

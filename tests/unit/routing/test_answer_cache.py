@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.routing.auth.answer_cache import (
+from proxy.features.auth.result_cache import (
     ABSENT,
     FOUND,
     UNKNOWN,

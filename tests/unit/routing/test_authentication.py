@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from proxy.api.request import Request
+from proxy.features.auth.nonce import Nonces
 from proxy.registrar.lookup import target_for
-from proxy.routing.auth.nonce import Nonces
-from proxy.routing.policy.request import Request
 from proxy.shm.nonce_table import NonceTable
 from proxy.sip.digest import NOBODY, ha1s_of
 from proxy.sip.digest_algorithms import MD5, NAMES, SHA_256, SHA_256_SESS, SHA_512_256, SIZES

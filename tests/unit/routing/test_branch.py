@@ -3,14 +3,14 @@
 import pytest
 
 from proxy.constants import BRANCH_BYTES
+from proxy.core.signing.encryption import sealed
+from proxy.core.signing.flow_token import CALLEE, CALLER, flow_token
+from proxy.core.signing.signer import Signer
+from proxy.core.signing.siphash import siphash
 from proxy.dialog.hidden import TO_CALLER, Hidden
-from proxy.routing.auth.nonce import Nonces
-from proxy.routing.hiding.between import tag_shown
-from proxy.routing.hiding.call_ids import call_id_shown
-from proxy.routing.signing.flow_token import CALLEE, CALLER, flow_token
-from proxy.routing.signing.seal import sealed
-from proxy.routing.signing.signer import Signer
-from proxy.routing.signing.siphash import siphash
+from proxy.features.auth.nonce import Nonces
+from proxy.features.topology_hiding.b2bua_tags import tag_shown
+from proxy.features.topology_hiding.call_ids import call_id_shown
 from proxy.sip.message import Message, parse
 
 KEY0, KEY1 = 0x0706050403020100, 0x0F0E0D0C0B0A0908

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from proxy.constants import STREAM_LISTENERS, TCP
+from proxy.core.next_hop.flows import reached_now
 from proxy.dialog.decoded import DialogRecord
-from proxy.routing.next_hop.flows import reached_now
 from proxy.shm.flows import Flows, FlowTable
 from proxy.sip.address import address_by
 from tests.unit.routing.bench import with_policy

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from proxy.routing.questions.http_lookup import PUSH_URL
+from proxy.features.lookups.http_lookup import PUSH_URL
 from proxy.shm.flows import FlowTable
 from proxy.shm.location_table import LocationTable
 from proxy.sip.patching import cancel_for

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from proxy.constants import TCP, UDP
+from proxy.core.client_request import ClientRequest
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.due import Intervals
 from proxy.dialog.layout import BYE_TO_CALLEE, BYE_TO_CALLER, BYES_OPEN
 from proxy.dialog.states import DialogState, EndReason
-from proxy.routing.client.client_request import ClientRequest
-from proxy.routing.client.own_requests import plan_byes, settle_bye
-from proxy.routing.client.probing import options
+from proxy.features.gateways.health_check import options
+from proxy.features.uac.dialog_requests import plan_byes, settle_bye
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import Sent, World, address
 

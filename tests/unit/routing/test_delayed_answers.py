@@ -7,9 +7,9 @@ from types import SimpleNamespace
 from typing import Any
 
 from proxy.constants import reason_phrase
+from proxy.features.sql_location.delayed_responses import DelayedAnswers
 from proxy.limits.counters import STORAGE_PARKED, STORAGE_PARKED_LATE, STORAGE_PARKED_REFUSED
 from proxy.registrar.binding import Binding, encode
-from proxy.routing.storage.delayed_answers import DelayedAnswers
 from proxy.shm.page import Page
 from proxy.storage.refusals import REMEMBERED, RefusalLog, Refusals, mark_of
 from proxy.versions.hlc import HybridClock

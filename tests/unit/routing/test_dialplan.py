@@ -6,8 +6,8 @@ import string
 
 import pytest
 
+from proxy.features.policy_tools.dialplan import COLUMNS, ROWS_AT_ONCE, TOLD, Dialplan
 from proxy.limits.bounds import TRANSLATED_BYTES
-from proxy.routing.dialplan import COLUMNS, ROWS_AT_ONCE, TOLD, Dialplan
 from workers.testing.policy_kit import PolicyKit
 
 USUAL = {"dpid": "1", "pr": "0", "match_op": "1"}

@@ -2,7 +2,7 @@
 
 import pytest
 
-from proxy.routing.emergency import EMERGENCY, LOOKED_AT, EmergencyNames
+from proxy.core.emergency import EMERGENCY, LOOKED_AT, EmergencyNames
 from proxy.sip.message import parse
 from proxy.sip.uri import parse_uri
 from tests.scenarios.telephone import Telephone

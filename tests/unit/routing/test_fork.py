@@ -9,12 +9,12 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from proxy.core.branch import best, grouped, merged_challenges, still_at, where_is
+from proxy.core.runner import Server
+from proxy.core.targets import target_reached
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.limits.bounds import BRANCHES
 from proxy.registrar.lookup import target_for
-from proxy.routing.called_contact import target_reached
-from proxy.routing.fork_branch import best, grouped, merged_challenges, still_at, where_is
-from proxy.routing.server import Server
 from proxy.sip.message import parse
 from proxy.sip.patching import response
 from proxy.sip.scanner import hash_call_id

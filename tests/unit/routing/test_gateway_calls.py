@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from proxy.dialog.profiles import MOST_PLACES, Profiles, place_of
-from proxy.routing.gateway_addresses import GatewayAddresses
-from proxy.routing.gateways import SHARE_WAIT_S
+from proxy.features.gateways.addresses import GatewayAddresses
+from proxy.features.gateways.failover import SHARE_WAIT_S
 from tests.unit.gateways.test_logins import (
     POLICY,
     TRUNK,

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from proxy.routing.questions.http_lookup import Lookups
-from proxy.routing.questions.sql import SqlQueries
+from proxy.features.lookups.http_lookup import Lookups
+from proxy.features.lookups.sql_query import SqlQueries
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
 from workers.testing.configured import AnyTables

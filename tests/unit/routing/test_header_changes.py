@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from proxy.core.header_changes import HeaderChanges, change_body, contact_given
+from proxy.core.local_names import Identity
 from proxy.limits.bounds import DIALOG_CONTACT_BYTES
-from proxy.routing.header_changes import HeaderChanges, change_body, contact_given
-from proxy.routing.identity import Identity
 from proxy.sip.body import with_body
 from proxy.sip.header_ids import CONTACT, CONTENT_TYPE
 from tests.unit.routing.bench import CALLER, request

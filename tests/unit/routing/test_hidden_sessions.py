@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from proxy.dialog.joint import End
+from proxy.features.topology_hiding.session_timers import note_told, wanted, without_timer
 from proxy.limits.bounds import DIALOG_SDP_BYTES
-from proxy.routing.hiding.timers import note_told, wanted, without_timer
 from proxy.sip.header_ids import (
     CONTACT,
     RECORD_ROUTE,

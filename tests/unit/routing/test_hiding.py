@@ -4,9 +4,11 @@ from functools import partial
 
 import pytest
 
+from proxy.core.signing.encryption import opened, sealed
+from proxy.core.signing.signer import Signer
 from proxy.dialog.hidden import TO_CALLEE, TO_CALLER, Hidden
 from proxy.errors import BadMessage
-from proxy.routing.hiding.between import (
+from proxy.features.topology_hiding.b2bua_tags import (
     call_meant,
     call_shown,
     parts_of_name,
@@ -15,9 +17,7 @@ from proxy.routing.hiding.between import (
     retagged,
     tag_shown,
 )
-from proxy.routing.hiding.call_ids import call_id_meant, call_id_shown
-from proxy.routing.signing.seal import opened, sealed
-from proxy.routing.signing.signer import Signer
+from proxy.features.topology_hiding.call_ids import call_id_meant, call_id_shown
 from proxy.shm.shards import SHARDS
 from proxy.sip.header_ids import TO
 from proxy.sip.message import parse

@@ -8,15 +8,15 @@ from typing import Any
 
 import pytest
 
+from proxy.api.request import Request
+from proxy.core.signing.signer import Signer
+from proxy.features.home_nodes.forwarding import Homes, is_private, still_there, ways_to
+from proxy.features.push.wake_up import Waker
+from proxy.features.stored_requests.request_store import KeptRequests
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.commit import commit_record
 from proxy.registrar.lookup import Target, lookup
 from proxy.registrar.push import PushRules, Sleeper
-from proxy.routing.kept_requests import KeptRequests
-from proxy.routing.next_hop.homes import Homes, is_private, still_there, ways_to
-from proxy.routing.policy.request import Request
-from proxy.routing.signing.signer import Signer
-from proxy.routing.waking import Waker
 from proxy.shm.flows import Flows, FlowTable
 from proxy.shm.location_table import LocationTable
 from proxy.sip.message import Message, parse

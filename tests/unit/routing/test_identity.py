@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.constants import STREAM_LISTENERS, TCP, TLS
-from proxy.routing.identity import Identity
+from proxy.core.local_names import Identity
 from proxy.sip.address import address_by
 from proxy.sip.uri import parse_uri
 from tests.scenarios.world import address

@@ -6,9 +6,9 @@ import os
 
 import pytest
 
+from proxy.features.stored_requests.request_store import SCANNED, KeptRequests, Row, key_of
 from proxy.registrar.binding import decode
 from proxy.registrar.expire import alone
-from proxy.routing.kept_requests import SCANNED, KeptRequests, Row, key_of
 from proxy.shm.location_table import LocationTable
 from proxy.sip.message import parse
 from tests.unit.routing.bench import relay_of, request

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from proxy.constants import TCP, UDP
+from proxy.core.next_hop.large_requests import HOPS, LargeRequests
 from proxy.registrar.lookup import target_for
-from proxy.routing.next_hop.large_requests import HOPS, LargeRequests
 from proxy.sip.address import address_by
 from proxy.sip.patching import response
 from tests.scenarios.telephone import Telephone

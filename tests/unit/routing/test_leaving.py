@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from proxy.api.request import Request
 from proxy.dialog.rules import DialogRules
 from proxy.registrar.lookup import target_for
-from proxy.routing.policy.request import Request
 from proxy.sip.message import parse
 from tests.scenarios.flow import Flow
 

@@ -10,9 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.constants import TCP, TLS, UDP, WS
-from proxy.errors import LocateError
-from proxy.routing.next_hop.dns_cache import DnsAnswer, DnsCache, Naptr, Query, Srv
-from proxy.routing.next_hop.locate import (
+from proxy.core.next_hop.dns_cache import DnsAnswer, DnsCache, Naptr, Query, Srv
+from proxy.core.next_hop.locate import (
     Located,
     NextHop,
     known_hop,
@@ -23,6 +22,7 @@ from proxy.routing.next_hop.locate import (
     spoken_as,
     srv_order,
 )
+from proxy.errors import LocateError
 from proxy.sip.uri import parse_uri
 
 FAILED = DnsAnswer(failed=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.routing.auth.nonce import Nonces, serial_of
+from proxy.features.auth.nonce import Nonces, serial_of
 
 SECRET = b"sixteen bytes or more"
 NOW = 1_700_000_000_000

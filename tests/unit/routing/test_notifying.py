@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from proxy.features.blf.notify import FIRST, Notifying
 from proxy.registrar.binding import Binding
-from proxy.routing.client.notifying import FIRST, Notifying
 from proxy.subscriptions.notice import Notice
 from proxy.subscriptions.subscriptions import EVENT, TAG, WATCHED, WATCHER
 from tests.scenarios.flow import Flow

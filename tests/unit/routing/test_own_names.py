@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from proxy.routing.next_hop.locate import Located
-from proxy.routing.next_hop.own_names import MOST_OPEN, Question
+from proxy.core.next_hop.locate import Located
+from proxy.core.next_hop.route_names import MOST_OPEN, Question
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from proxy.constants import STREAM_LISTENERS, TCP
+from proxy.core.local_names import Identity
 from proxy.registrar.binding import decode
-from proxy.routing.identity import Identity
 from proxy.shm.flows import Flows, FlowTable
 from proxy.sip.address import address_by
 from workers.testing.fake_worker import Sent, address

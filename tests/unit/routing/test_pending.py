@@ -11,17 +11,11 @@ from typing import Any
 
 import pytest
 
+from proxy.api.request import Request
 from proxy.constants import INTERNAL_LISTENER
-from proxy.limits import bounds
-from proxy.limits.bounds import (
-    SQL_ROWS,
-    SQL_SECONDS,
-    SQL_STATEMENT_BYTES,
-    SQL_VALUE_BYTES,
-    SQL_VALUES,
-)
-from proxy.routing.policy.request import Request
-from proxy.routing.questions.http_lookup import (
+from proxy.core.pending import LATE, Pending, rounded
+from proxy.core.request import Outcome
+from proxy.features.lookups.http_lookup import (
     ANSWERED,
     FAILURES,
     TOO_LARGE,
@@ -31,8 +25,7 @@ from proxy.routing.questions.http_lookup import (
     check_question,
     encode_answer,
 )
-from proxy.routing.questions.pending import LATE, Pending, rounded
-from proxy.routing.questions.sql import (
+from proxy.features.lookups.sql_query import (
     SqlAnswer,
     SqlChanging,
     SqlQueries,
@@ -41,12 +34,19 @@ from proxy.routing.questions.sql import (
     encode_change,
     encode_query,
 )
-from proxy.routing.server_request import Outcome
+from proxy.limits import bounds
+from proxy.limits.bounds import (
+    SQL_ROWS,
+    SQL_SECONDS,
+    SQL_STATEMENT_BYTES,
+    SQL_VALUE_BYTES,
+    SQL_VALUES,
+)
 from proxy.storage.kinds import Fields, Status
 from tests.scenarios.world import World, address
 from tests.unit.routing.bench import occupy
 from tests.unit.routing.test_policy_faults import raises
-from workers.storage_client import StorageResult
+from workers.runtime.storage_client import StorageResult
 from workers.testing.policy_kit import PolicyKit
 
 PHONE = address("192.0.2.1:5060")

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from proxy.routing.dialogs import pickup
+from proxy.features.pickup import call_pickup
 from proxy.sip.header_ids import RECORD_ROUTE
 from proxy.sip.message import Message
 from tests.scenarios.telephone import Telephone
@@ -230,7 +230,7 @@ def test_what_rings_elsewhere_by_now_is_taken_from_there(kit):
 
 def test_a_large_table_is_read_in_parts(kit, monkeypatch):
     """Other calls have their turn meanwhile."""
-    monkeypatch.setattr(pickup, "RECORDS", max(1, kit.world.dialog_table.bucket_mask // 400))
+    monkeypatch.setattr(call_pickup, "RECORDS", max(1, kit.world.dialog_table.bucket_mask // 400))
     ring(kit)
     sent = pick_up(kit, "sip:carol@example.com", password="secret")
     assert f"{ALICE} INVITE sip:alice@{ALICE}" not in sent

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
+from proxy.api.request import Request
+from proxy.core.policy_errors import TRACE_CHARACTERS, PolicyFaults, is_told, place_of
 from proxy.limits.bounds import POLICY_FAULTS
 from proxy.registrar.lookup import target_for
-from proxy.routing.policy.request import Request
-from proxy.routing.policy_faults import TRACE_CHARACTERS, PolicyFaults, is_told, place_of
 from proxy.shm.cluster_page import ClusterPage
 from tests.scenarios.world import World, address
 from tests.unit.routing.bench import with_policy

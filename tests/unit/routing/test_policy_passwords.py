@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from proxy.api.password_source import rows_of
 from proxy.errors import ConfigError
-from proxy.routing.auth.policy_passwords import rows_of
-from proxy.routing.auth.subscriber import pack
-from proxy.routing.auth.user_questions import SubscriberQuestion
+from proxy.features.auth.subscriber import pack
+from proxy.features.auth.user_queries import SubscriberQuestion
 from proxy.sip.digest import ha1s_of
 from workers.settings.policy_script import load_policy
 from workers.testing.fake_worker import Sent

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from proxy.api.request import Request
 from proxy.registrar.lookup import target_for
-from proxy.routing.policy.request import Request
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
 

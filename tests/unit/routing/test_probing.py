@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from proxy.features.gateways.failover import Gateways
+from proxy.features.gateways.health_check import Prober
 from proxy.gateways import health
-from proxy.routing.client.probing import Prober
-from proxy.routing.gateways import Gateways
 from proxy.shm.gateway_table import DOWN, HEARD_AT, MISSES
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from proxy.api.request import Request
+from proxy.features.policy_tools.ratelimit import Declared
 from proxy.limits import counters as ids
 from proxy.limits.algorithms import SBT, number_of
 from proxy.limits.bounds import PIPE_LIMIT
-from proxy.routing.policy.request import Request
-from proxy.routing.ratelimit import Declared
 from proxy.shm import pipe_view
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
+from proxy.api.request import Request
 from proxy.dialog.call_detail import Detail, call_detail
 from proxy.dialog.decoded import decode
 from proxy.limits.counters import BY_NAME
 from proxy.registrar.lookup import target_for
-from proxy.routing.policy.request import Request
 from proxy.shm.history import Event, EventKind
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.routing.client.registering import granted
+from proxy.features.gateways.registration import granted
 from proxy.sip.message import parse
 
 OURS, OTHER = "<sip:us@192.0.2.100:5060>", "<sip:us@192.0.2.9>"

@@ -7,11 +7,11 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from proxy.constants import STREAM_LISTENERS, TCP, TLS, WS
+from proxy.core.local_names import Identity
+from proxy.core.signing.flow_token import CALLEE, CALLER, flow_token
 from proxy.errors import BadMessage
 from proxy.limits.bounds import REMEMBERED_BYTES
 from proxy.registrar.lookup import target_for
-from proxy.routing.identity import Identity
-from proxy.routing.signing.flow_token import CALLEE, CALLER, flow_token
 from proxy.sip.address import address_by
 from proxy.sip.header_ids import MAX_BREADTH, RECORD_ROUTE, ROUTE, VIA
 from proxy.sip.message import parse

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from proxy.api.request import Request
 from proxy.constants import TCP, TLS
 from proxy.errors import BadMessage
 from proxy.registrar.lookup import target_for
-from proxy.routing.policy.request import Request
 from proxy.sip.address import Address, address_by
 from tests.scenarios.world import Sent, World, address
 from tests.unit.routing.bench import CALLER, request, with_policy, world

@@ -6,11 +6,9 @@ import re
 
 import pytest
 
-from proxy.dialog.decoded import DialogRecord
-from proxy.limits.bounds import SPIRALS
-from proxy.registrar.lookup import target_for
-from proxy.routing.route import prepare_routes
-from proxy.routing.signing.flow_token import (
+from proxy.core.loop_detection import first_branch, has_looped, visits
+from proxy.core.route import prepare_routes
+from proxy.core.signing.flow_token import (
     CALLEE,
     CALLER,
     contact_at,
@@ -18,8 +16,10 @@ from proxy.routing.signing.flow_token import (
     reach_in,
     tell_caller,
 )
-from proxy.routing.signing.signer import Signer
-from proxy.routing.visits import first_branch, has_looped, visits
+from proxy.core.signing.signer import Signer
+from proxy.dialog.decoded import DialogRecord
+from proxy.limits.bounds import SPIRALS
+from proxy.registrar.lookup import target_for
 from proxy.sip.message import Message, parse
 from proxy.sip.uri import parse_uri
 from tests.scenarios.flow import Flow

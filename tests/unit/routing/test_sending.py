@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from proxy.constants import STREAM_LISTENERS, TCP
+from proxy.core.client_request import ClientRequest
+from proxy.core.local_names import Identity
+from proxy.core.runner import Server
+from proxy.features.uac.policy_requests import Wanted, checked
 from proxy.limits.bounds import OWN_REQUEST_BYTES
 from proxy.registrar.lookup import lookup
-from proxy.routing.client.client_request import ClientRequest
-from proxy.routing.client.sending import Wanted, checked
-from proxy.routing.identity import Identity
-from proxy.routing.server import Server
 from proxy.shm.flows import Flows, FlowTable
 from proxy.sip.address import address_by
 from tests.scenarios.telephone import Telephone

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
+from proxy.api.request import Request
+from proxy.core.reply import Reply
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.layout import LEG_ELSEWHERE
 from proxy.dialog.states import EndReason
 from proxy.dialog.validation import Validity
+from proxy.features.uac.dialog_requests import OwnRequests
 from proxy.registrar.lookup import target_for
-from proxy.routing.client.own_requests import OwnRequests
-from proxy.routing.policy.request import Request
-from proxy.routing.reply import Reply
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import Sent, World, address, script_of
 from workers.settings.storage import DialogSettings

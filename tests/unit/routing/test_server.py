@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from proxy.routing.questions.http_lookup import HttpAnswer
-from proxy.routing.questions.pending import Pending
-from proxy.routing.server import Server, every
-from proxy.routing.timed_work import TimedWork
+from proxy.api.periodic_tasks import TimedWork
+from proxy.core.pending import Pending
+from proxy.core.runner import Server, every
+from proxy.features.lookups.http_lookup import HttpAnswer
 from proxy.shm.named_words import NamedWords
 from proxy.shm.timed_runs import TimedRuns
 from tests.scenarios import policies

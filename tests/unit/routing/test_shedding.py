@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from proxy.core.overload import come_back, kind_of
 from proxy.limits.overload import (
     ESTABLISHED,
     INVITE,
@@ -15,7 +16,6 @@ from proxy.limits.overload import (
     REGISTER,
     OverloadRules,
 )
-from proxy.routing.shedding import come_back, kind_of
 from proxy.sip.message import parse
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address

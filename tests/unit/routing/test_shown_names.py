@@ -2,9 +2,9 @@
 
 import pytest
 
-from proxy.routing.signing.seal import opened, sealed
-from proxy.routing.signing.shown_names import contact_by, names_in, names_token
-from proxy.routing.signing.signer import Signer
+from proxy.core.signing.encryption import opened, sealed
+from proxy.core.signing.name_token import contact_by, names_in, names_token
+from proxy.core.signing.signer import Signer
 from proxy.sip.uri import parse_uri
 
 SIGNER = Signer(b"sixteen bytes or more")

@@ -6,16 +6,16 @@ from pathlib import Path
 
 import pytest
 
+from proxy.api.request import Policy, Request
 from proxy.constants import reason_phrase
+from proxy.core.pending import LATE, Pending
+from proxy.features.sql_location.sql_only import SqlOnlyClient
 from proxy.registrar.binding import Binding, encode
-from proxy.routing.policy.request import Policy, Request
-from proxy.routing.questions.pending import LATE, Pending
-from proxy.routing.storage.sql_only import SqlOnlyClient
 from proxy.storage.kinds import Fields, Kind, Status
 from tests.scenarios.policies import mute
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import Sent, World, address
-from workers.storage_client import StorageResult
+from workers.runtime.storage_client import StorageResult
 
 ALICE, BOB = address("192.0.2.1:5060"), address("192.0.2.2:5060")
 AWAY = StorageResult(Status.UNAVAILABLE, [])

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from proxy.api.periodic_tasks import TimedWork
 from proxy.errors import ConfigError
-from proxy.routing.timed_work import TimedWork
 from proxy.shm.named_words import NamedWords
 from proxy.shm.timed_runs import TimedRuns
 from tests.shm.shm_family import killed_at
@@ -13,7 +13,7 @@ from workers.settings.policy_script import load_policy
 from workers.testing.policy_kit import PolicyKit
 
 SCRIPT = """
-from proxy.routing.server import every
+from proxy.core.runner import every
 
 @every(300)
 async def fetch_bans(server):

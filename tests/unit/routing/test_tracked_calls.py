@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
+from proxy.api.request import Request
+from proxy.core.reject_reasons import LONGEST
 from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.due import OPTIONS_PING
 from proxy.dialog.layout import BYE_TO_CALLEE, LEG_ELSEWHERE
 from proxy.dialog.rules import DialogRules
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.within import Content
-from proxy.routing.client.own_requests import END_HEADERS
-from proxy.routing.policy.request import Request
-from proxy.routing.reasons import LONGEST
+from proxy.features.uac.dialog_requests import END_HEADERS
 from proxy.shm.cluster_page import ClusterPage
 from proxy.sip.message import parse
 from tests.scenarios.flow import Flow

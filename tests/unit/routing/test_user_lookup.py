@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from proxy.core.pending import LATE, Pending
+from proxy.features.auth.nonce import Nonces
+from proxy.features.auth.result_cache import ABSENT, FOUND
+from proxy.features.auth.user_lookup import Inquiry
 from proxy.limits.bounds import PENDINGS
-from proxy.routing.auth.answer_cache import ABSENT, FOUND
-from proxy.routing.auth.nonce import Nonces
-from proxy.routing.auth.user_lookup import Inquiry
-from proxy.routing.questions.pending import LATE, Pending
 from tests.unit.routing.authenticating import LIFETIME_MS, Fetched, GuardedWorld, Phone
 from workers.testing.fake_worker import SECRET
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from proxy.routing.auth.user_questions import URIS, AliasQuestion, SubscriberQuestion, UrisQuestion
-from proxy.routing.policy.request import Request
+from proxy.api.request import Request
+from proxy.features.auth.user_queries import URIS, AliasQuestion, SubscriberQuestion, UrisQuestion
 from proxy.sip.digest import ha1s_of
 from proxy.sip.digest_algorithms import MD5, NAMES
 from tests.unit.routing.authenticating import GuardedWorld, Phone, challenges

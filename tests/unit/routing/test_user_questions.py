@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.routing.auth import subscriber
-from proxy.routing.auth.user_questions import AliasQuestion, SubscriberQuestion, UrisQuestion
+from proxy.features.auth import subscriber
+from proxy.features.auth.user_queries import AliasQuestion, SubscriberQuestion, UrisQuestion
 from proxy.sip.digest import NOBODY, ha1s_of
 
 

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from proxy.api.request import request_from
+from proxy.core.stateless import ack_passed_on, send_ack
 from proxy.limits import counters
 from proxy.registrar.lookup import target_for
-from proxy.routing.policy.request import request_from
-from proxy.routing.stray import ack_passed_on, send_ack
 from proxy.sip.message import parse
 from proxy.sip.patching import forwarded_request
 from tests.scenarios.telephone import Telephone

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from proxy.api.request import Policy, Request
 from proxy.constants import STREAM_LISTENERS, TCP
+from proxy.core.local_names import Identity
 from proxy.limits import counters
-from proxy.routing.identity import Identity
-from proxy.routing.policy.request import Policy, Request
 from proxy.sip.address import address_by
 from proxy.sip.message import Message, parse
 from tests.scenarios.telephone import Telephone
@@ -155,7 +155,7 @@ class Twins:
 
     def same(self, data: bytes) -> bool:
         """Let both have a response; whether the short way has taken it."""
-        from proxy.routing.usual_response import passed_on
+        from proxy.core.fast_response import passed_on
 
         usual, general = self.worlds
         before = seen(usual)

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 
 from proxy.constants import STREAM_LISTENERS, TCP
+from proxy.core.local_names import Identity
+from proxy.core.runner import Server
+from proxy.features.lookups.http_lookup import PUSH_URL, HttpAnswer, HttpLookup
+from proxy.features.push.wake_up import Waker, caller_shown
+from proxy.features.stored_requests.request_store import KeptRequests
 from proxy.registrar.push import PushRules
 from proxy.registrar.rules import RegistrarRules
-from proxy.routing.identity import Identity
-from proxy.routing.kept_requests import KeptRequests
-from proxy.routing.questions.http_lookup import PUSH_URL, HttpAnswer, HttpLookup
-from proxy.routing.server import Server
-from proxy.routing.waking import Waker, caller_shown
 from proxy.shm.flows import Flows, FlowTable
 from proxy.shm.location_table import LocationTable
 from proxy.sip.address import Address, address_by

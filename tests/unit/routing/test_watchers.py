@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.routing.dialogs.watching import is_colleague
+from proxy.features.blf.subscribe import is_colleague
 from proxy.shm.named_values import listed
 from proxy.sip.uri import parse_uri
 from proxy.subscriptions import notifier

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.routing.privacy import is_nobody, realm_shown
+from proxy.core.privacy import is_nobody, realm_shown
 from proxy.sip.uri import parse_uri
 from tests.examples.transcript import EXAMPLES
 from tests.unit.routing.bench import request, with_policy

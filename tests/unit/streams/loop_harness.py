@@ -17,16 +17,16 @@ from proxy.shm.process_table import ProcessTable
 from proxy.shm.shards import Shards
 from proxy.sip.address import Address, address_from
 from proxy.streams.admission import Admission, Bounds
-from workers.internal_messages import InternalMessage
-from workers.mailbox import Mailbox
+from workers.runtime.internal_messages import InternalMessage
+from workers.runtime.mailbox import Mailbox
 from workers.settings.certificates import Certificates
 from workers.settings.streams import StreamSettings, TlsSettings
 from workers.settings.value_types import Endpoint
-from workers.stream_listeners import StreamListener, open_socket
 from workers.streams.delivery import Delivery
 from workers.streams.event_loop import StreamLoop
 from workers.streams.greeting import Greeter
 from workers.streams.socket_calls import events_of
+from workers.system.stream_listeners import StreamListener, open_socket
 
 UNSENT = bytes([InternalMessage.UNSENT])
 

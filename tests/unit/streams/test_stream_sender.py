@@ -22,7 +22,7 @@ from tests.unit.streams.loop_harness import Workers
 from tests.unit.workers.conftest import is_readable
 from tests.unit.workers.test_event_loop import Caller
 from tests.unit.workers.test_logs import log
-from workers.mailbox import Mailbox
+from workers.runtime.mailbox import Mailbox
 from workers.udp.stream_sender import StreamSender, request_unsent
 
 HEADERS = (

@@ -6,9 +6,9 @@ import re
 from pathlib import Path
 from typing import Any, ClassVar
 
+from proxy.features.blf.notify import Notifying
+from proxy.features.uac.dialog_requests import OwnRequests
 from proxy.registrar.expire import alone
-from proxy.routing.client.notifying import Notifying
-from proxy.routing.client.own_requests import OwnRequests
 from proxy.shm.change_reader import ChangeReader
 from proxy.shm.changes import ChangeRing
 from proxy.shm.table_ids import DIALOGS, LOCATION, SUBSCRIPTIONS

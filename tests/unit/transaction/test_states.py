@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.constants import BRANCH_BYTES
-from proxy.routing.signing.signer import Signer
+from proxy.core.signing.signer import Signer
 from proxy.sip.message import Message, parse
 from proxy.transaction.matching import Matched, Matching, server_key
 from proxy.transaction.states import (

@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 
 from loadtests.nodes.servers import wait_for
-from workers.child import Child
-from workers.log_levels import LogLevels
-from workers.logs import Log, LogStyle
-from workers.revision import RevisionBoard
+from workers.runtime.child import Child
+from workers.runtime.log_levels import LogLevels
+from workers.runtime.logs import Log, LogStyle
+from workers.runtime.revision import RevisionBoard
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
 from workers.tables.shared_files import open_tables

@@ -13,8 +13,8 @@ from typing import Any, Final
 from proxy.shm.page import Page
 from proxy.shm.shards import Shards
 from proxy.shm.worker_table import PLACES, WorkerCommand, WorkerPhase, WorkerTable
-from workers.child import ChildSpec, ExitCode
-from workers.revision import ConfigRevision, RevisionBoard
+from workers.runtime.child import ChildSpec, ExitCode
+from workers.runtime.revision import ConfigRevision, RevisionBoard
 from workers.settings.node import ListenSettings
 from workers.settings.value_types import Endpoint
 from workers.supervisor import signals

@@ -12,19 +12,19 @@ from typing import Any
 import orjson
 import pytest
 
+from proxy.core.pending import LATE, Pending
+from proxy.features.auth.result_cache import ABSENT, FOUND, AnswerCache
+from proxy.features.auth.user_queries import subscriber_key
 from proxy.limits.counters import LOCK_TIMEOUTS
-from proxy.routing.auth.answer_cache import ABSENT, FOUND, AnswerCache
-from proxy.routing.auth.user_questions import subscriber_key
-from proxy.routing.questions.pending import LATE, Pending
 from proxy.storage.kinds import Kind, Status
 from tests.scenarios.world import World
 from tests.shm.shm_family import run
-from workers.child import Child
 from workers.control.commands import Commands
-from workers.internal_messages import InternalMessage
+from workers.runtime.child import Child
+from workers.runtime.internal_messages import InternalMessage
+from workers.runtime.storage_client import KEPT_SECONDS, StorageClient
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
-from workers.storage_client import KEPT_SECONDS, StorageClient
 from workers.tables.shared_files import open_tables
 from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS, AccessTables
 from workers.timekeeper.process import Sweeper
@@ -273,8 +273,8 @@ def test_who_serves_takes_a_long_list_over_in_steps_and_once(
     good = [b"4", b"192.0.2.9", b"32", b"0", b"any", None, None]
     bad = [b"4", b"nowhere", b"32", b"0", b"any", None, None]
     tables.lists.publish(ADDRESSES, [good, bad, bad, bad])
-    monkeypatch.setattr("proxy.routing.auth.address_groups.TOLD", 2)
-    monkeypatch.setattr("proxy.routing.auth.address_groups.ROWS_AT_ONCE", 1)
+    monkeypatch.setattr("proxy.features.auth.address_groups.TOLD", 2)
+    monkeypatch.setattr("proxy.features.auth.address_groups.ROWS_AT_ONCE", 1)
     for _ in range(2):
         worker.lists.tick()
         groups.append(worker.world.worker.addresses.group_of("192.0.2.9", 5060))

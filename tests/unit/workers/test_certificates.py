@@ -29,14 +29,14 @@ from tests.unit.streams.pki import certificate
 from tests.unit.workers.conftest import is_readable, without_rights
 from tests.unit.workers.test_live_settings import with_one
 from tests.unit.workers.test_tickets import meet, phone_context
-from workers.child import Child
-from workers.mailbox import Mailbox
+from workers.runtime.child import Child
+from workers.runtime.mailbox import Mailbox
 from workers.settings.certificates import Certificates
 from workers.settings.streams import TlsSettings
 from workers.settings.value_types import Endpoint
-from workers.stream_listeners import StreamListener, open_socket
 from workers.streams.delivery import Delivery
 from workers.streams.process import StreamsProcess, files_changed, run
+from workers.system.stream_listeners import StreamListener, open_socket
 from workers.tables.shared_files import inbox_file, kept_file
 from workers.tables.streams import TICKET_KEY_BYTES, StreamTables
 
@@ -118,9 +118,11 @@ def test_a_renewed_certificate_is_shown_once_its_files_are_whole(
 @pytest.mark.parametrize("place", [0, 1])
 def test_a_process_serves_its_own_place_by_each_listener(child, tmp_path, monkeypatch, place):
     done: list[object] = []  # to the process as a whole, which here is that of the tests
-    monkeypatch.setattr("workers.memory.bound", done.append)
+    monkeypatch.setattr("workers.system.memory.bound", done.append)
     monkeypatch.setattr("workers.streams.process.allow_descriptors", lambda: done.append("files"))
-    monkeypatch.setattr("workers.priority.use_batch_scheduling", lambda: done.append("batch"))
+    monkeypatch.setattr(
+        "workers.system.priority.use_batch_scheduling", lambda: done.append("batch")
+    )
     monkeypatch.setattr(gc, "freeze", lambda: done.append("frozen"))
     monkeypatch.setattr(gc, "set_threshold", done.append)
     path, key = certificate(tmp_path, "sip.example.com")

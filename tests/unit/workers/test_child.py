@@ -19,14 +19,14 @@ from proxy.errors import ConfigError, ShmError, SipherdError
 from proxy.limits.counters import EVENTS_LOST
 from proxy.shm.history import Event, EventKind
 from proxy.shm.inbox import Inbox
-from workers.child import Child, ChildSpec, Commit, ExitCode, RevisionFollower, run_target
-from workers.clocks import monotonic_ms
-from workers.revision import SUPERVISOR_ROW, ConfigRevision, RevisionBoard
+from workers.runtime.child import Child, ChildSpec, Commit, ExitCode, RevisionFollower, run_target
+from workers.runtime.revision import SUPERVISOR_ROW, ConfigRevision, RevisionBoard
 from workers.supervisor.process import Supervisor
 from workers.supervisor.resources import Resources
 from workers.supervisor.restarts import Expected, Replace, decide, note_failure
 from workers.supervisor.signals import AT_ONCE, COMMANDS, SupervisorWait
 from workers.supervisor.slots import Exit, Slot
+from workers.system.clocks import monotonic_ms
 
 
 def slot(*, ever_up: bool = True, up: bool = True, hung: bool = False) -> Slot:

@@ -28,15 +28,16 @@ from proxy.shm.layout import NOBODY
 from proxy.shm.location_table import LocationTable
 from tests.recorded import recorded, sections
 from tests.unit.streams.pki import certificate
-from workers import cli, command_line, quick_commands
+from workers import cli
+from workers.cli import command_line, quick_commands
+from workers.cli.quick_commands import paragraphs, parse_params
 from workers.control import client
 from workers.control.client import ask
 from workers.control.health import Health, HealthStatus
-from workers.quick_commands import paragraphs, parse_params
-from workers.reload_outcome import ReloadOutcome
+from workers.runtime.reload_outcome import ReloadOutcome
 from workers.settings.cluster import read_secret_key
 from workers.supervisor.upgrade_environment import TRIAL, VARIABLE
-from workers.version import FOLDER, VERSION
+from workers.system.version import FOLDER, VERSION
 
 SHELL = Path(__file__).parent / "shell.txt"
 SECTIONS = sections(SHELL)
@@ -71,7 +72,9 @@ def test_who_asks_a_server_loads_none_of_it():
 
 def called(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, *words: str) -> Any:
     monkeypatch.setattr("sys.argv", ["sipherd", *words])
-    monkeypatch.setattr("workers.quick_commands.raise_priority", lambda: None)  # it would stay so
+    monkeypatch.setattr(
+        "workers.cli.quick_commands.raise_priority", lambda: None
+    )  # it would stay so
     with pytest.raises(SystemExit) as ended:
         cli.main()
     out, err = capsys.readouterr()
@@ -177,7 +180,7 @@ def test_wrong_arguments_have_an_exit_status_of_their_own(words, capsys, monkeyp
 )
 def test_what_is_asked_may_look_like_options(words, method, params, monkeypatch, capsys):
     asked = []
-    monkeypatch.setattr("workers.quick_commands.ctl", lambda *given: asked.append(given) or 0)
+    monkeypatch.setattr("workers.cli.quick_commands.ctl", lambda *given: asked.append(given) or 0)
     assert called(capsys, monkeypatch, "ctl", "--config=s.toml", *words)[0] == 0
     assert asked == [(Path("s.toml"), method, params)]
 
@@ -258,7 +261,7 @@ def test_a_program_that_fails_to_take_over_lets_the_old_one_go_on(error, reason,
         raise error
 
     monkeypatch.setattr(cli, "run_command", fail)
-    monkeypatch.setattr("workers.start.give_back", sys.exit)
+    monkeypatch.setattr("workers.cli.start.give_back", sys.exit)
     monkeypatch.setenv(VARIABLE, "9")
     with pytest.raises(SystemExit) as ended:
         cli.main()
@@ -313,7 +316,7 @@ def test_health_ends_with_the_number_of_its_answer(status, tmp_path, capsys, mon
 
 
 def test_a_command_keeps_to_the_sources_while_not_all_is_compiled(capsys, monkeypatch):
-    monkeypatch.setattr("workers.plain_sources.is_compiled", lambda: False)
+    monkeypatch.setattr("workers.system.pure_python.is_compiled", lambda: False)
     monkeypatch.setattr(sys, "meta_path", [PathFinder, *sys.meta_path])
     monkeypatch.setattr(cli, "run_command", lambda _: print(type(sys.meta_path[0]).__name__))
     assert called(capsys, monkeypatch, "check") == (0, "PlainSources\n", "")
@@ -331,7 +334,7 @@ def test_what_has_come_of_a_reload_is_said(tmp_path, capsys, monkeypatch):
 
 def test_who_takes_over_may_go_on_by_a_file_that_is_broken_meanwhile(tmp_path, monkeypatch):
     monkeypatch.setenv(VARIABLE, "9")
-    monkeypatch.setattr("workers.start.run", sys.exit)
+    monkeypatch.setattr("workers.cli.start.run", sys.exit)
     monkeypatch.setattr("gc.disable", (steps := ["collect garbage"]).clear)
     with pytest.raises(SystemExit, match=r"none\.toml"):
         quick_commands.run(tmp_path / "none.toml")

@@ -56,12 +56,12 @@ from workers.clusterer.topology import Topology
 from workers.control.commands import Commands
 from workers.control.commands.cluster import Clusters
 from workers.control.commands.command import CommandError
-from workers.dialogs import tracker_of
-from workers.internal_messages import InternalMessage
+from workers.runtime.anycast_messages import COPY, STRAY
+from workers.runtime.dialogs import tracker_of
+from workers.runtime.internal_messages import InternalMessage
 from workers.settings.contents import CONTENTS, COUNTS
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
-from workers.strays import COPY, STRAY
 from workers.tables.cluster import STATUS_BYTES
 
 WALL = 1_700_000_000_000

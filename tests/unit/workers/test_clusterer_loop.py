@@ -34,20 +34,20 @@ from tests.unit.cluster.test_talks import saying
 from tests.unit.workers.test_database_nodes import row
 from tests.unit.workers.test_location_mirror import phone
 from tests.unit.workers.test_tag_watch import VIP, Kernel
-from workers.child import Child
 from workers.clusterer import process as module
 from workers.clusterer import tag_watch
 from workers.clusterer.keys import generate
 from workers.clusterer.process import ClustererProcess
 from workers.clusterer.saved_state import recall
-from workers.internal_messages import CLUSTERER, InternalMessage
-from workers.mailbox import Mailbox
+from workers.runtime.child import Child
+from workers.runtime.internal_messages import CLUSTERER, InternalMessage
+from workers.runtime.mailbox import Mailbox
 from workers.settings.cluster import MemberSettings
 from workers.settings.contents import COUNTS
 from workers.settings.registrar_rules import rules_of
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
-from workers.wakeups import Readers
+from workers.system.wakeups import Readers
 
 WALL = 1_700_000_000_000
 MANY = range(2, 30)

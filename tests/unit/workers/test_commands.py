@@ -23,8 +23,6 @@ from proxy.shm.page import Page
 from proxy.shm.worker_table import WorkerCommand
 from proxy.versions.hlc import milliseconds
 from tests.unit.workers.test_live_settings import with_one
-from workers.child import Child
-from workers.clocks import monotonic_ms, wall_ms
 from workers.control import process as control
 from workers.control.commands import Commands
 from workers.control.commands.command import CommandError, CommandGroup, at_once, invoke
@@ -32,13 +30,15 @@ from workers.control.forks import MOST
 from workers.control.metrics import MetricsEndpoint
 from workers.control.process import ControlEndpoint
 from workers.control.statistics import private_memory
-from workers.log_levels import FIRST_WORKER_ROW
+from workers.runtime.child import Child
+from workers.runtime.log_levels import FIRST_WORKER_ROW
 from workers.settings.cluster import ClusterSettings
 from workers.settings.file import load
 from workers.settings.node import MetricSettings
 from workers.settings.value_types import parse_endpoint
+from workers.system.clocks import monotonic_ms, wall_ms
+from workers.system.wakeups import Readers
 from workers.timekeeper.load import LoadGauge
-from workers.wakeups import Readers
 
 ADD = {"table_name": "location", "aor": "alice@example.com", "contact": "sip:a@192.0.2.1:5070"}
 LEFT = {**ADD, "expires": 600}

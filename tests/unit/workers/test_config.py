@@ -10,9 +10,8 @@ from pathlib import Path
 import pytest
 
 from proxy.errors import ConfigError, SipherdError
-from workers import start
-from workers.plain_sources import PURE
-from workers.roles import child_specs
+from workers.cli import start
+from workers.cli.roles import child_specs
 from workers.settings import extras
 from workers.settings.file import load
 from workers.settings.live import fixed, moved
@@ -22,6 +21,7 @@ from workers.settings.routing import default_script
 from workers.settings.sections import Config
 from workers.settings.toml_file import runtime_dir
 from workers.settings.value_types import Endpoint, parse_endpoint
+from workers.system.pure_python import PURE
 
 ROOT = Path(__file__).resolve().parents[3]
 

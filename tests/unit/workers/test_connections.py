@@ -27,11 +27,11 @@ from workers.control.commands.command import at_once
 from workers.control.connections import Connections, Stream, TooLong, accept
 from workers.control.forks import Forks
 from workers.control.process import LINE_BYTES, ControlEndpoint
-from workers.logs import Log
+from workers.runtime.logs import Log
 from workers.settings.value_types import Endpoint
-from workers.stream_listeners import StreamListener
 from workers.streams.delivery import Delivery
 from workers.streams.process import StreamsProcess
+from workers.system.stream_listeners import StreamListener
 from workers.tables.folder import CONTROL_SOCKET
 
 LIMIT = 100

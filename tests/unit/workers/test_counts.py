@@ -22,8 +22,8 @@ from proxy.shm.pipes import ADMITTED, Pipes
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
 from tests.unit.cluster.trio import WALL, Trio
-from workers.child import Child
 from workers.clusterer.counts import ClusterCounts
+from workers.runtime.child import Child
 from workers.settings.sections import Config
 
 TURN_MS = 200

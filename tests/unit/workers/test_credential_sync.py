@@ -7,14 +7,14 @@ import pytest
 
 from proxy.cluster.frames import Frame, encode
 from proxy.cluster.messages import FrameKind
-from proxy.routing.auth.user_questions import subscriber_key
+from proxy.features.auth.user_queries import subscriber_key
 from tests.unit.workers.test_clusterer import WALL, Clusterer, config  # noqa: F401
-from workers.cached_answers import CacheDrop, kept_under
-from workers.clocks import monotonic_ms
 from workers.clusterer import credential_sync
 from workers.clusterer.credential_sync import CredentialSync
-from workers.internal_messages import InternalMessage
+from workers.runtime.internal_messages import InternalMessage
+from workers.runtime.user_cache import CacheDrop, kept_under
 from workers.settings.sections import Config
+from workers.system.clocks import monotonic_ms
 
 DROP = CacheDrop("alice", "example.com", True, WALL)
 BODY = orjson.dumps(tuple(DROP))

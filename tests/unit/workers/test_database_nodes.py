@@ -12,8 +12,8 @@ from proxy.shm.table_ids import READER_STORAGE
 from proxy.storage.kinds import Fields, Part, Status, decode_question, encode_part
 from workers.clusterer.database_nodes import LOOK_MS, PATIENCE_MS, DatabaseNodes
 from workers.clusterer.nodes import NOT_STORED, ClusterNode, from_rows, silence_ms
-from workers.internal_messages import InternalMessage
-from workers.mailbox import Mailbox
+from workers.runtime.internal_messages import InternalMessage
+from workers.runtime.mailbox import Mailbox
 from workers.settings.value_types import Endpoint
 
 

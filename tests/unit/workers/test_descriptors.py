@@ -2,8 +2,8 @@
 
 import resource
 
-from workers.descriptors import allow_descriptors
 from workers.settings.streams import possible_connections
+from workers.system.descriptors import allow_descriptors
 
 
 def test_a_shell_that_allows_1024_descriptors_is_no_bound_for_connections():

@@ -19,14 +19,14 @@ from proxy.limits.counters import PROCESSED_DIALOGS
 from proxy.shm.named_values import listed
 from proxy.versions.hlc import HybridClock
 from tests.unit.dialog.calling import invite
-from workers.child import Child
 from workers.control.commands import Commands, tracked
 from workers.control.commands.b2b import BRIDGED, BRIDGING, SERVER, party
 from workers.control.commands.command import CommandError
-from workers.dialogs import StateLog, tracker_of
-from workers.internal_messages import InternalMessage
-from workers.log_levels import LogLevels
-from workers.logs import Log, LogStyle
+from workers.runtime.child import Child
+from workers.runtime.dialogs import StateLog, tracker_of
+from workers.runtime.internal_messages import InternalMessage
+from workers.runtime.log_levels import LogLevels
+from workers.runtime.logs import Log, LogStyle
 from workers.settings.cluster import ClusterSettings
 from workers.settings.sections import Config
 

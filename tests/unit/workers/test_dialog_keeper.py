@@ -30,12 +30,12 @@ from tests.shm.shm_family import run
 from tests.unit.dialog.calling import invite, response
 from tests.unit.workers.test_live_settings import with_one
 from tests.unit.workers.test_timekeeper import put
-from workers.child import Child
 from workers.control.commands import Commands
-from workers.day_samples import samples_in
-from workers.dialogs import tracker_of
-from workers.internal_messages import InternalMessage
-from workers.mailbox import Mailbox
+from workers.runtime.child import Child
+from workers.runtime.day_samples import samples_in
+from workers.runtime.dialogs import tracker_of
+from workers.runtime.internal_messages import InternalMessage
+from workers.runtime.mailbox import Mailbox
 from workers.settings.cluster import ClusterSettings
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config

@@ -20,7 +20,7 @@ from proxy.shm.continuity import vouch, whole_since
 from proxy.storage import schema
 from tests.unit.workers.test_location_mirror import execute, look_again
 from tests.unit.workers.test_row_sharing import empty_database
-from workers.child import Child
+from workers.runtime.child import Child
 from workers.settings.sections import Config
 from workers.storage.database import Database
 from workers.storage.dialog_mirror import DialogMirror

@@ -18,7 +18,7 @@ from proxy.shm.shards import Shards
 from proxy.shm.worker_table import WorkerCommand
 from proxy.sip.address import address_of
 from proxy.sip.scanner import call_id_hash, hash_call_id
-from workers.internal_messages import (
+from workers.runtime.internal_messages import (
     CLUSTERER,
     KEPT,
     Deliveries,

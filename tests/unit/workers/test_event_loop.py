@@ -24,9 +24,9 @@ from proxy.sip.address import address_by, address_of
 from proxy.transaction.layer import Transaction, TransactionUser
 from proxy.transaction.timers import Timed
 from tests.scenarios.world import World
+from workers.system.wakeups import Readers
 from workers.udp.dispatch import Dispatch
 from workers.udp.event_loop import IDLE_SECONDS, EventLoop
-from workers.wakeups import Readers
 
 BATCH = 64
 FEWEST = 8

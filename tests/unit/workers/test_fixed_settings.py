@@ -9,10 +9,10 @@ import orjson
 import pytest
 
 from proxy.dialog.due import Intervals
+from proxy.features.auth.authentication import AuthenticationRules
 from proxy.limits.algorithms import RED, SBT
 from proxy.limits.feedback import Gains
 from proxy.limits.source import source_of
-from proxy.routing.auth.authentication import AuthenticationRules
 from proxy.shm import pipe_view
 from proxy.shm.pipe_layout import Timing
 from proxy.shm.table_ids import DIALOGS, LOCATION
@@ -21,8 +21,14 @@ from proxy.streams.admission import Admission
 from proxy.versions.hlc import HybridClock
 from tests.scenarios.world import World, address
 from tests.unit.workers.test_live_settings import with_one
-from workers.dialogs import dialog_rules_of, rules_from, subscriptions_of, track_calls, tracker_of
-from workers.roles import child_specs
+from workers.cli.roles import child_specs
+from workers.runtime.dialogs import (
+    dialog_rules_of,
+    rules_from,
+    subscriptions_of,
+    track_calls,
+    tracker_of,
+)
 from workers.settings.cluster import PACE
 from workers.settings.routing_rules import authentication_rules_of, pipes_of, tables_of, use_limits
 from workers.settings.sections import Config

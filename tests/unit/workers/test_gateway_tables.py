@@ -23,7 +23,7 @@ from proxy.versions.hlc import HybridClock
 from tests.unit.workers.test_row_sharing import empty_database
 from workers.control.commands import Commands, gateways
 from workers.control.commands.command import CommandError
-from workers.gateways import GatewaySource, gateways_from, switch
+from workers.runtime.gateways import GatewaySource, gateways_from, switch
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint

@@ -16,10 +16,10 @@ import pytest
 
 from proxy.cluster.destinations import SITE, WANTED, Destinations
 from proxy.dialog.profiles import GATEWAY, Profiles, place_of, share_of
+from proxy.features.gateways.registration import NOT_REGISTERED
 from proxy.gateways import health
 from proxy.gateways.gateway import ASKED_NEVER, ASKED_WHILE_DOWN, GatewayEntry
 from proxy.limits.counters import LOCK_TIMEOUTS
-from proxy.routing.client.registering import NOT_REGISTERED
 from proxy.shm import layout
 from proxy.shm.cluster_page import ClusterPage
 from proxy.shm.flows import OPEN
@@ -40,12 +40,12 @@ from proxy.shm.page import Page as SharedPage
 from proxy.shm.profile_table import ProfileTable
 from proxy.versions.hlc import HybridClock
 from tests.unit.workers.test_live_settings import with_one
-from workers.child import Child
 from workers.clusterer.places import UNLIMITED, GatewayPlaces, Survey
 from workers.control.commands import Commands, gateways
 from workers.control.commands.command import CommandError
-from workers.gateways import GatewaySource, Group, gateways_from, is_wanted, overtaken, want
-from workers.recurrence import Recurrences
+from workers.runtime.child import Child
+from workers.runtime.gateways import GatewaySource, Group, gateways_from, is_wanted, overtaken, want
+from workers.runtime.recurrence import Recurrences
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config

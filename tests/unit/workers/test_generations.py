@@ -15,7 +15,7 @@ import pytest
 from proxy.shm.worker_table import PLACES, WorkerCommand, WorkerPhase
 from tests.unit.workers.simulated_system import System
 from tests.unit.workers.test_resources import is_open
-from workers.revision import ConfigRevision
+from workers.runtime.revision import ConfigRevision
 from workers.settings.node import ListenSettings
 from workers.settings.value_types import Endpoint
 from workers.supervisor.generations import MOST_LEAVING, Generations

@@ -35,9 +35,7 @@ from tests.unit.workers.conftest import without_rights
 from tests.unit.workers.test_cli import called
 from tests.unit.workers.test_frozen import NOBODY
 from tests.unit.workers.test_live_settings import with_one
-from workers import quick_commands
-from workers.child import Child
-from workers.clocks import wall_ms
+from workers.cli import quick_commands
 from workers.control import health, metrics
 from workers.control.client import NoAnswer, NotRunning, ask
 from workers.control.commands import Commands
@@ -50,14 +48,16 @@ from workers.control.metrics import MetricsEndpoint, NodeMetrics, metric_name
 from workers.control.reload import reload
 from workers.control.statistics import DERIVED, Statistics, private_memory
 from workers.control.stop import stop
-from workers.log_levels import FIRST_WORKER_ROW as ROW_OF_THE_FIRST
-from workers.log_levels import LogLevels
-from workers.logs import Log
-from workers.reload_outcome import RELOADS, ReloadOutcome
-from workers.revision import RevisionBoard
+from workers.runtime.child import Child
+from workers.runtime.log_levels import FIRST_WORKER_ROW as ROW_OF_THE_FIRST
+from workers.runtime.log_levels import LogLevels
+from workers.runtime.logs import Log
+from workers.runtime.reload_outcome import RELOADS, ReloadOutcome
+from workers.runtime.revision import RevisionBoard
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
+from workers.system.clocks import wall_ms
 from workers.tables.folder import LOCK, lock_folder
 from workers.tables.shared_files import open_tables
 

@@ -33,8 +33,8 @@ from proxy.versions.hlc import HybridClock
 from workers.control.commands import Commands
 from workers.control.commands.command import CommandError
 from workers.control.sentences import PLAIN, clock, refusal, sentence
-from workers.day_samples import samples_in
-from workers.mailbox import Mailbox
+from workers.runtime.day_samples import samples_in
+from workers.runtime.mailbox import Mailbox
 from workers.tables.folder import DAY, HISTORY
 from workers.tables.streams import StreamTables
 from workers.timekeeper.event_files import open_events

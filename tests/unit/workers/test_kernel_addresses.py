@@ -11,8 +11,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from workers import kernel_addresses as module
-from workers.kernel_addresses import AddressTable, AddressWatch
+from workers.system import kernel_addresses as module
+from workers.system.kernel_addresses import AddressTable, AddressWatch
 
 VIP = ipaddress.ip_address("192.0.2.10")
 VIP6 = ipaddress.ip_address("2001:db8::10")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from proxy.errors import SipherdError
-from proxy.routing.questions.http_lookup import PUSH_URL
+from proxy.features.lookups.http_lookup import PUSH_URL
 from proxy.sip.description import description_of
 from workers.policy_kit import PolicyKit
 from workers.testing.policy_kit import as_datagram, credentials

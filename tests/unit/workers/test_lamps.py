@@ -20,10 +20,10 @@ from proxy.subscriptions.notice import Notice
 from proxy.subscriptions.subscriptions import ACCOUNT, EVENT, TAG, WATCHED, WATCHER, name_of
 from proxy.versions.hlc import HybridClock
 from tests.unit.dialog.calling import invite, response
-from workers.child import Child
-from workers.dialogs import subscriptions_of, tracker_of
-from workers.internal_messages import InternalMessage, owner_of
 from workers.notifier.process import REST_MS, TURN_MS, Lamps
+from workers.runtime.child import Child
+from workers.runtime.dialogs import subscriptions_of, tracker_of
+from workers.runtime.internal_messages import InternalMessage, owner_of
 from workers.settings.sections import Config
 from workers.tables.shared_files import CHANGE_UNITS
 from workers.tables.users import DOMAINS, LIST_COUNT

@@ -23,13 +23,13 @@ from proxy.shm.script_records import ScriptRecords
 from proxy.shm.sources import Sources
 from proxy.sip.address import Address
 from proxy.versions.hlc import HybridClock
-from workers.bans import Bans, bans_of
-from workers.clocks import monotonic_ms, wall_ms
 from workers.clusterer.replicated import script_adapter
 from workers.control.commands import Commands
-from workers.logs import Log
+from workers.runtime.bans import Bans, bans_of
+from workers.runtime.logs import Log
 from workers.settings.limits import FloodSettings
 from workers.settings.sections import Config
+from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.script_tables import BANNED
 from workers.tables.shared_files import open_tables
 from workers.udp.revision import flood_guard_of

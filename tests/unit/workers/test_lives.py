@@ -26,15 +26,15 @@ from proxy.limits import counters
 from proxy.shm.worker_table import WorkerCommand
 from tests.recorded import recorded, sections
 from tests.unit.workers.simulated_system import System
-from workers.child import ExitCode
-from workers.revision import ConfigRevision
+from workers.runtime.child import ExitCode
+from workers.runtime.revision import ConfigRevision
 from workers.settings.node import ListenSettings
 from workers.settings.value_types import Endpoint
 from workers.supervisor import upgrade
 from workers.supervisor.process import Stage
 from workers.supervisor.slots import Children, Slot
 from workers.supervisor.upgrade_state import Program
-from workers.version import FOLDER, VERSION
+from workers.system.version import FOLDER, VERSION
 
 LIVES = Path(__file__).parent / "lives.txt"
 HELD = ("make_room", "give_back", "bind_sockets", "keep_sockets", "wake_all")

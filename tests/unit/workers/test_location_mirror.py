@@ -28,7 +28,7 @@ from proxy.storage.refusals import mark_of
 from proxy.versions.hlc import HybridClock
 from tests.unit.workers.test_live_settings import with_one
 from tests.unit.workers.test_row_sharing import empty_database
-from workers.child import Child
+from workers.runtime.child import Child
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.storage import location_mirror

@@ -10,8 +10,8 @@ from pathlib import Path
 import orjson
 import pytest
 
-from workers.log_levels import ROWS, LogLevels
-from workers.logs import (
+from workers.runtime.log_levels import ROWS, LogLevels
+from workers.runtime.logs import (
     BACKLOG_BYTES,
     BURST,
     LINE_BYTES,
@@ -24,7 +24,7 @@ from workers.logs import (
     json_line,
     text_line,
 )
-from workers.rotated_files import latest_files
+from workers.system.rotated_files import latest_files
 
 WHEN = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 HEAD = {"time": "2026-01-02T03:04:05.000Z", "level": "info", "process": "p[a]", "pid": 7}

@@ -18,10 +18,10 @@ from hypothesis import strategies as st
 from proxy.shm.history import Event, EventKind
 from proxy.shm.inbox import Inbox
 from tests.unit.workers.conftest import without_rights
-from workers import logs
 from workers.control.process import _listen
-from workers.log_levels import LogLevels
-from workers.logs import (
+from workers.runtime import logs
+from workers.runtime.log_levels import LogLevels
+from workers.runtime.logs import (
     BURST,
     LINE_BYTES,
     PERIOD_S,
@@ -33,7 +33,7 @@ from workers.logs import (
     json_line,
     text_line,
 )
-from workers.plain_json import plain_json
+from workers.system.terminal_json import plain_json
 from workers.timekeeper import dialogs
 from workers.timekeeper.dialogs import CdrFile, dids_at_end
 

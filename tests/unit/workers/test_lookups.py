@@ -16,7 +16,7 @@ import pytest
 from aiohttp import ClientSession, web
 from aiohttp.test_utils import TestServer
 
-from proxy.routing.questions.http_lookup import (
+from proxy.features.lookups.http_lookup import (
     ANSWERED,
     PUSH_URL,
     TOO_LARGE,
@@ -25,9 +25,9 @@ from proxy.routing.questions.http_lookup import (
     UNREACHABLE,
     HttpQuestion,
 )
-from workers.child import Child
 from workers.lookups.process import ALARM_S, Asker
-from workers.mailbox import Mailbox
+from workers.runtime.child import Child
+from workers.runtime.mailbox import Mailbox
 from workers.settings.push import PushSettings
 from workers.settings.routing import LookupSettings
 from workers.settings.webhook import WebhookSettings

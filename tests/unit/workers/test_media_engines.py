@@ -10,15 +10,15 @@ from typing import Any
 import pytest
 
 from proxy.cluster.destinations import WANTED, Destinations
-from proxy.routing.media.anchoring import Anchoring
+from proxy.features.media.anchoring import Anchoring
 from proxy.shm.gateway_table import DISABLED, GatewayTable
 from proxy.versions.hlc import HybridClock
 from tests.scenarios.world import World
-from workers.clocks import wall_ms
 from workers.control.commands import Commands
-from workers.media_engines import engine_sets, gateways_in, is_used_anywhere, use
+from workers.runtime.media_relays import engine_sets, gateways_in, is_used_anywhere, use
 from workers.settings.media import MediaSettings
 from workers.settings.sections import Config
+from workers.system.clocks import wall_ms
 from workers.udp.media import EngineFollower, EngineSockets
 
 

@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
+from proxy.core.local_names import Identity
 from proxy.limits.measures import FIRST_CODE, RECEIVED_CODE
 from proxy.registrar.nat_pings import pong_of
-from proxy.routing.identity import Identity
 from proxy.shm.worker_table import WorkerCommand
 from tests.scenarios.world import World, address
 from tests.unit.workers.test_live_settings import with_one
-from workers.child import Child
-from workers.internal_messages import InternalMessage
+from workers.runtime.child import Child
+from workers.runtime.internal_messages import InternalMessage
 from workers.settings.registrar_rules import rules_of
 from workers.udp.nat_pinger import TOLD, NatPinger
 from workers.udp.revision import identity_of

@@ -22,7 +22,7 @@ from workers.control.markup import GAP_S, LINKED, curves, ladder, link, path_of,
 from workers.control.numbers import digits_of, is_meant
 from workers.control.page import Page, press
 from workers.control.sentences import clock, refusal, sentence
-from workers.day_samples import DAY_S, STEP_S, samples_in
+from workers.runtime.day_samples import DAY_S, STEP_S, samples_in
 from workers.settings.sections import Config
 from workers.timekeeper.day import DayKeeper
 from workers.timekeeper.history import HistoryKeeper

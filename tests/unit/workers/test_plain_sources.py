@@ -7,13 +7,13 @@ import sys
 
 import pytest
 
-from workers import plain_sources
-from workers.plain_sources import PURE, ROOT, PlainSources, choose_form, end_permission
+from workers.system import pure_python
+from workers.system.pure_python import PURE, ROOT, PlainSources, choose_form, end_permission
 
 
 def test_our_sources_are_found_and_nothing_else():
     find = PlainSources().find_spec
-    for name in ("proxy/sip/message", "workers/wakeups"):
+    for name in ("proxy/sip/message", "workers/system/wakeups"):
         assert find(name.replace("/", "."), None).origin == f"{ROOT / name}.py"
     others = ("workers.streams.socket_calls", "workers.udp", "tests.recorded")
     assert [find(name, None) for name in others] == [None] * 3
@@ -21,7 +21,7 @@ def test_our_sources_are_found_and_nothing_else():
 
 @pytest.mark.parametrize("is_compiled", [False, True])
 def test_sources_serve_until_all_is_compiled_and_never_again(is_compiled, monkeypatch):
-    monkeypatch.setattr(plain_sources, "is_compiled", lambda: is_compiled)
+    monkeypatch.setattr(pure_python, "is_compiled", lambda: is_compiled)
     monkeypatch.setattr(sys, "meta_path", [None])
     monkeypatch.setenv(PURE, "1")
     choose_form(), end_permission()

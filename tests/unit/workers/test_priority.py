@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from tests.unit.workers.test_live_settings import with_one
-from workers import memory, priority
-from workers.child import set_title
 from workers.control.statistics import private_memory
+from workers.runtime.child import set_title
 from workers.streams import process as streams
+from workers.system import memory, priority
 from workers.udp import process as udp
 
 
@@ -146,6 +146,6 @@ def test_a_flood_is_over_below_a_quarter_of_it():
 
 def test_a_process_is_named_by_its_role_and_the_whole_path_of_its_file(monkeypatch):
     titles = []
-    monkeypatch.setattr("workers.child.setproctitle", titles.append)
+    monkeypatch.setattr("workers.runtime.child.setproctitle", titles.append)
     set_title("udp worker 2", Path("/etc/one/sipherd.toml"))
     assert titles == ["sipherd: udp worker 2 (/etc/one/sipherd.toml)"]

@@ -20,10 +20,10 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import DataReceived, RequestReceived, StreamEnded
 
-from proxy.routing.questions.http_lookup import PUSH_URL, HttpQuestion
+from proxy.features.lookups.http_lookup import PUSH_URL, HttpQuestion
 from workers.lookups.process import Asker
 from workers.lookups.push_services import HOSTS, LIFE_S, Login, PushServices
-from workers.mailbox import Mailbox
+from workers.runtime.mailbox import Mailbox
 from workers.settings.push import PushSettings
 
 CALLER = {"caller": "sip:alice@example.com", "name": "Alice"}

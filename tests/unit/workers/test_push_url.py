@@ -9,10 +9,10 @@ from collections.abc import Callable
 import pytest
 from aiohttp import ClientSession
 
-from proxy.routing.questions.http_lookup import PUSH_URL, HttpQuestion
+from proxy.features.lookups.http_lookup import PUSH_URL, HttpQuestion
 from workers.lookups.process import Asker
 from workers.lookups.push_services import PushServices
-from workers.mailbox import Mailbox
+from workers.runtime.mailbox import Mailbox
 from workers.settings.push import PushSettings
 
 PUSH = json.dumps({"event": "call", "provider": "apns", "param": "T.a.voip", "prid": "1"}).encode()

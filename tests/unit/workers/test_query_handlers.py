@@ -16,9 +16,9 @@ from sqlalchemy.engine import make_url
 from sqlalchemy.sql.expression import Executable
 
 from proxy.constants import INTERNAL_LISTENER
-from proxy.routing.auth.answer_cache import FOUND, UNKNOWN
-from proxy.routing.auth.user_questions import SubscriberQuestion
-from proxy.routing.questions.pending import LATE, Pending
+from proxy.core.pending import LATE, Pending
+from proxy.features.auth.result_cache import FOUND, UNKNOWN
+from proxy.features.auth.user_queries import SubscriberQuestion
 from proxy.shm.inbox import FULL
 from proxy.shm.table_ids import LOCATION
 from proxy.storage.kinds import (
@@ -32,9 +32,16 @@ from proxy.storage.kinds import (
     encode_part,
 )
 from tests.scenarios.world import World
-from workers import storage_client
-from workers.child import Child
 from workers.control.commands import Commands
+from workers.runtime import storage_client
+from workers.runtime.child import Child
+from workers.runtime.storage_client import (
+    KEPT_SECONDS,
+    UNAVAILABLE,
+    StorageClient,
+    StorageResult,
+    await_storage,
+)
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
 from workers.storage.database import BadStatement, Database, UnknownLetters
@@ -43,13 +50,6 @@ from workers.storage.query_handlers import QueryHandler, parts
 from workers.storage.reachable import Unavailable
 from workers.storage.setup import create
 from workers.storage.user_groups import CROWD, PAGE, UserGroups
-from workers.storage_client import (
-    KEPT_SECONDS,
-    UNAVAILABLE,
-    StorageClient,
-    StorageResult,
-    await_storage,
-)
 from workers.tables.shared_files import open_tables
 from workers.tables.users import answers_of
 

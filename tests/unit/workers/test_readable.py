@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from workers.plain_json import plain_json
-from workers.quick_commands import fitted, lines_of, phones_in
+from workers.cli.quick_commands import fitted, lines_of, phones_in
+from workers.system.terminal_json import plain_json
 
 CONTACTS = [{"Contact": "sip:a@b", "Expires": 3}, {"Contact": "sip:alice@b", "Expires": 3600}]
 

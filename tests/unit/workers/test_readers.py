@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from proxy.errors import ShmError
-from workers.command_line import check
+from workers.cli.command_line import check
 from workers.settings.file import load
 from workers.settings.readers import hidden_from_server, missing_music
 from workers.settings.sections import Config

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from proxy.routing.client.registering import (
+from proxy.features.gateways.registration import (
     CSEQ_STEP,
     NOT_REGISTERED,
     REGISTERED,
@@ -24,8 +24,8 @@ from proxy.shm.gateway_table import (
     GatewayTable,
 )
 from tests.unit.workers.test_live_settings import with_one
-from workers.child import Child
-from workers.gateways import Groups, account_of, groups_of
+from workers.runtime.child import Child
+from workers.runtime.gateways import Groups, account_of, groups_of
 from workers.settings.gateways import GatewaySetSettings
 from workers.timekeeper import registrations
 from workers.timekeeper.registrations import Registrations

@@ -19,8 +19,8 @@ import pytest
 
 from loadtests.machine.ports import free_port
 from proxy.limits import counters, measures
-from workers.child import ChildSpec
-from workers.revision import RevisionBoard
+from workers.runtime.child import ChildSpec
+from workers.runtime.revision import RevisionBoard
 from workers.settings.file import load
 from workers.settings.script_tables import TableSettings
 from workers.settings.sections import Config

@@ -14,10 +14,10 @@ import pytest
 from proxy.errors import ConfigError
 from proxy.shm.page import Page
 from proxy.shm.pipe_view import listing
-from workers.child import ExitCode, RevisionFollower
-from workers.log_levels import LEVELS
-from workers.reload_outcome import ReloadOutcome
-from workers.revision import AREA_BYTES, ConfigRevision, RevisionBoard
+from workers.runtime.child import ExitCode, RevisionFollower
+from workers.runtime.log_levels import LEVELS
+from workers.runtime.reload_outcome import ReloadOutcome
+from workers.runtime.revision import AREA_BYTES, ConfigRevision, RevisionBoard
 from workers.settings.file import load
 from workers.settings.live import LIVE_SETTINGS, changes, fixed, moved
 from workers.settings.policy_script import compile_script

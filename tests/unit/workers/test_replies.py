@@ -36,6 +36,9 @@ from proxy.dialog.opensips_part import KEPT
 from proxy.dialog.record import key_of, units_of
 from proxy.dialog.refusers import PASSWORD
 from proxy.dialog.states import DialogState
+from proxy.features.auth import subscriber
+from proxy.features.auth.result_cache import ABSENT, FOUND, AnswerCache
+from proxy.features.gateways.registration import REGISTERED
 from proxy.gateways import health
 from proxy.limits import counters
 from proxy.limits.algorithms import SBT, TAILDROP
@@ -43,9 +46,6 @@ from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.layout import BEHIND_NAT, FLAG_SHIFT, PUSH, SINCE
 from proxy.registrar.tombstones import tombstone_of
-from proxy.routing.auth import subscriber
-from proxy.routing.auth.answer_cache import ABSENT, FOUND, AnswerCache
-from proxy.routing.client.registering import REGISTERED
 from proxy.script_tables import record as script_record
 from proxy.shm import gateway_table, pipe_view, table_ids
 from proxy.shm.changes import READ, READERS
@@ -61,28 +61,28 @@ from proxy.subscriptions.subscriptions import EVENT, WATCHER, name_of
 from proxy.versions.hlc import HybridClock
 from tests.recorded import recorded, sections
 from tests.unit.workers.conftest import is_readable
-from workers.bans import bans_of
-from workers.child import Child
+from workers.cli.quick_commands import parse_params
 from workers.control.commands import Commands, script_tables
 from workers.control.commands.command import CommandError
 from workers.control.health import judge_now, pages_of
 from workers.control.metrics import NodeMetrics
 from workers.control.page import Page, press
-from workers.dialogs import subscriptions_of
-from workers.internal_messages import InternalMessage
-from workers.log_levels import FIRST_WORKER_ROW
-from workers.mailbox import Mailbox
-from workers.quick_commands import parse_params
+from workers.runtime.bans import bans_of
+from workers.runtime.child import Child
+from workers.runtime.dialogs import subscriptions_of
+from workers.runtime.internal_messages import InternalMessage
+from workers.runtime.log_levels import FIRST_WORKER_ROW
+from workers.runtime.mailbox import Mailbox
 from workers.settings.sections import Config
 from workers.storage.database import Database
 from workers.storage.gateway_tables import GatewayTables, described_in
 from workers.storage.setup import create
+from workers.system.version import VERSION
 from workers.tables.streams import StreamTables
 from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS
 from workers.timekeeper.history import HistoryKeeper
 from workers.tracer.process import Tracer
 from workers.tracer.trace_memory import TraceMemory
-from workers.version import VERSION
 
 REPLIES = Path(__file__).parent / "replies.txt"
 WIDTH = 140

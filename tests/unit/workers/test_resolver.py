@@ -22,9 +22,9 @@ from pycares import Channel
 
 from loadtests.machine.ports import free_port
 from proxy.constants import TCP, UDP
+from proxy.core.next_hop.dns_cache import DnsAnswer, DnsCache, Naptr, Srv
+from proxy.core.next_hop.locate import Located
 from proxy.errors import ConfigError
-from proxy.routing.next_hop.dns_cache import DnsAnswer, DnsCache, Naptr, Srv
-from proxy.routing.next_hop.locate import Located
 from tests.unit.workers.conftest import is_readable
 from workers.udp.resolver import (
     Resolver,

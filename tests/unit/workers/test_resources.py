@@ -20,8 +20,8 @@ from proxy.shm.shards import SHARDS
 from proxy.shm.worker_table import PLACES
 from proxy.sip.scanner import call_id_hash
 from tests.unit.workers.test_sockets import message_with
-from workers.child import ChildSpec
-from workers.log_levels import LEVELS
+from workers.runtime.child import ChildSpec
+from workers.runtime.log_levels import LEVELS
 from workers.settings.live import fixed
 from workers.settings.node import ListenSettings
 from workers.settings.policy_script import compile_script
@@ -36,8 +36,8 @@ from workers.supervisor.sockets import kept_name, open_group
 from workers.supervisor.systemd import ServiceManager
 from workers.supervisor.upgrade_restore import adopt, adopt_family, state_of
 from workers.supervisor.upgrade_state import UpgradeState, returned
+from workers.system.version import FOLDER, VERSION
 from workers.tables.folder import FolderInUse
-from workers.version import FOLDER, VERSION
 
 SPECS = [ChildSpec("streams", int), ChildSpec("udp worker", int, count=3, reads_sockets=True)]
 

@@ -10,7 +10,7 @@ import pytest
 from proxy.constants import STREAM_LISTENERS, TCP
 from proxy.sip.address import Address, address_by
 from tests.unit.workers.test_kernel_addresses import address, attribute, completed, link, message
-from workers.kernel_addresses import AddressTable
+from workers.system.kernel_addresses import AddressTable
 from workers.udp.routes import (
     DESTINATIONS,
     KernelRoute,

@@ -18,17 +18,16 @@ from typing import Any
 
 import pytest
 
-from proxy.routing.auth.answer_cache import FOUND
-from proxy.routing.auth.user_questions import AliasQuestion, UrisQuestion
+from proxy.features.auth.result_cache import FOUND
+from proxy.features.auth.user_queries import AliasQuestion, UrisQuestion
 from proxy.storage.kinds import Kind, StorageQuery
 from proxy.storage.provisioned import BUCKETS, bucket_of, number_of
 from proxy.storage.row_messages import Answer, decode, encode_answer, encode_root
 from tests.unit.workers.test_live_settings import with_one
-from workers.cached_answers import cache_of, kept_under
-from workers.child import Child
-from workers.clocks import wall_ms
-from workers.internal_messages import InternalMessage
-from workers.mailbox import Mailbox
+from workers.runtime.child import Child
+from workers.runtime.internal_messages import InternalMessage
+from workers.runtime.mailbox import Mailbox
+from workers.runtime.user_cache import cache_of, kept_under
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.storage import provisioning
@@ -40,6 +39,7 @@ from workers.storage.row_readers import MANY, RowReaders
 from workers.storage.row_writer import parts
 from workers.storage.setup import create
 from workers.storage.subscribers import add_user
+from workers.system.clocks import wall_ms
 from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS
 
 TABLES = ("subscriber", "domain")

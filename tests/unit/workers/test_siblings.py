@@ -8,15 +8,15 @@ from typing import Any
 
 import pytest
 
+from proxy.core.local_names import Identity
 from proxy.dialog.rules import DialogRules
 from proxy.errors import BadFrame
-from proxy.routing.identity import Identity
 from proxy.sip.address import Address
 from proxy.sip.message import parse
 from tests.scenarios.flow import Flow
 from tests.scenarios.world import World
-from workers.mailbox import Mailbox
-from workers.strays import COPY, STRAY, Stray
+from workers.runtime.anycast_messages import COPY, STRAY, Stray
+from workers.runtime.mailbox import Mailbox
 from workers.udp import siblings
 from workers.udp.siblings import TRACKED, Siblings, siblings_of
 

@@ -25,20 +25,9 @@ from proxy.shm.process_table import ProcessTable
 from proxy.shm.shards import SHARDS
 from proxy.sip.scanner import call_id_hash
 from tests.unit.workers.conftest import without_rights
-from workers import bpf
-from workers.child import ChildSpec
-from workers.kernel_sockets import IP_FREEBIND, kernel_name, socket_for, why_refused
+from workers.runtime.child import ChildSpec
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
-from workers.stream_listeners import (
-    GIVE_UP_MS,
-    KEEP_COUNT,
-    KEEP_IDLE_S,
-    KEEP_INTERVAL_S,
-    StreamListener,
-    open_listeners,
-    open_socket,
-)
 from workers.supervisor import steering
 from workers.supervisor.resources import Resources, _predecessors
 from workers.supervisor.slots import Generation, GenerationStep, Slot
@@ -51,6 +40,17 @@ from workers.supervisor.sockets import (
     open_group,
 )
 from workers.supervisor.steering import REACHES, steer
+from workers.system import bpf
+from workers.system.kernel_sockets import IP_FREEBIND, kernel_name, socket_for, why_refused
+from workers.system.stream_listeners import (
+    GIVE_UP_MS,
+    KEEP_COUNT,
+    KEEP_IDLE_S,
+    KEEP_INTERVAL_S,
+    StreamListener,
+    open_listeners,
+    open_socket,
+)
 from workers.testing.fake_worker import KeptLog
 from workers.udp.overload import CALM_S, OverloadWatch
 from workers.udp.socket_filter import SocketFilter, attach, detach, program
@@ -225,7 +225,7 @@ def test_a_kernel_with_little_room_steers_as_well():
     script = f"""
 import socket
 from pathlib import Path
-from workers import bpf
+from workers.system import bpf
 from {steering.__name__} import REACHES, program
 Path("/proc/sys/net/core/optmem_max").write_text("20480")
 with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as ours:

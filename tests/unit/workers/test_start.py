@@ -24,16 +24,17 @@ import pytest
 from proxy.errors import SipherdError
 from tests.shm.shm_family import run
 from tests.unit.workers.test_released_server import RECORDED, Running
-from workers import priority, start
-from workers.child import ChildSpec
-from workers.plain_sources import PURE
-from workers.revision import ConfigRevision
+from workers.cli import start
+from workers.runtime.child import ChildSpec
+from workers.runtime.revision import ConfigRevision
 from workers.settings.sections import Config
 from workers.supervisor import signals, upgrade_state
 from workers.supervisor.slots import Exit
 from workers.supervisor.system import RealSystem
 from workers.supervisor.upgrade_environment import TRIAL, VARIABLE
-from workers.version import VERSION
+from workers.system import priority
+from workers.system.pure_python import PURE
+from workers.system.version import VERSION
 
 ANSWERS = "async def on_request(request): request.reply(404)\n"
 

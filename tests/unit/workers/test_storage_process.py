@@ -27,6 +27,9 @@ from proxy.dialog.record import key_of
 from proxy.dialog.rows import dialog_row
 from proxy.dialog.states import DialogState
 from proxy.dialog.tracker import Tracker
+from proxy.features.auth.result_cache import FOUND
+from proxy.features.auth.user_queries import subscriber_key
+from proxy.features.lookups.sql_query import encode_change, encode_query
 from proxy.limits import counters as ids
 from proxy.limits.bounds import SQL_ANSWER_BYTES, SQL_ROWS
 from proxy.registrar.binding import decode
@@ -34,9 +37,6 @@ from proxy.registrar.edit import Editor
 from proxy.registrar.row_differences import identities
 from proxy.registrar.rows import Row
 from proxy.registrar.tombstones import tombstone_of
-from proxy.routing.auth.answer_cache import FOUND
-from proxy.routing.auth.user_questions import subscriber_key
-from proxy.routing.questions.sql import encode_change, encode_query
 from proxy.shm.continuity import farewell_of
 from proxy.shm.history import Event, EventKind
 from proxy.shm.table_ids import DIALOGS, LOCATION, READER_STORAGE
@@ -60,10 +60,10 @@ from tests.unit.storage.test_shared_records import MemoryStore, Server
 from tests.unit.workers.test_live_settings import with_one
 from tests.unit.workers.test_location_mirror import phone
 from tests.unit.workers.test_reachable import lose_connection
-from workers.cached_answers import cache_of
-from workers.child import Child
-from workers.dialogs import tracker_of
-from workers.internal_messages import InternalMessage
+from workers.runtime.child import Child
+from workers.runtime.dialogs import tracker_of
+from workers.runtime.internal_messages import InternalMessage
+from workers.runtime.user_cache import cache_of
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.node import NodeSettings
 from workers.settings.phones import RegistrarSettings

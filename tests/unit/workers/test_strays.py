@@ -18,7 +18,7 @@ from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import ProcessTable
 from proxy.sip.scanner import hash_call_id
 from workers.clusterer.strays import StrayMessenger
-from workers.strays import COPY, STRAY, Stray
+from workers.runtime.anycast_messages import COPY, STRAY, Stray
 
 OPTIONS = b"SIP/2.0 200 OK\r\nCall-ID: x\r\n\r\n"
 SENDER = bytes(range(16))

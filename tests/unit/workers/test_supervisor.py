@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from tests.unit.workers.simulated_system import System, World
-from workers.child import ChildSpec, ExitCode
-from workers.log_levels import FIRST_WORKER_ROW as FIRST_ROW
+from workers.runtime.child import ChildSpec, ExitCode
+from workers.runtime.log_levels import FIRST_WORKER_ROW as FIRST_ROW
 from workers.supervisor import signals
 from workers.supervisor.generations import first_children
 from workers.supervisor.process import FAULT_PAUSE_S, FAULTS_BORNE, FLUSH_S, Supervisor

@@ -29,11 +29,11 @@ from proxy.shm.inbox import Inbox
 from proxy.shm.nonce_table import ACCEPTED, FORGOTTEN
 from proxy.shm.process_table import ProcessTable
 from proxy.versions.hlc import HybridClock
-from workers.clocks import wall_ms
 from workers.settings.cluster import ClusterSettings
 from workers.settings.phones import LocationSettings
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
+from workers.system.clocks import wall_ms
 from workers.tables import folder as module
 from workers.tables.folder import (
     LOCK,

@@ -15,10 +15,10 @@ from proxy.cluster.tags import TagState
 from proxy.shm import layout
 from proxy.shm.cluster_page import ClusterPage
 from tests.unit.cluster.trio import WALL, Trio
-from workers.child import Child
 from workers.clusterer import tag_watch as module
 from workers.clusterer.tag_watch import TagWatch, decide, is_heir
-from workers.logs import Log
+from workers.runtime.child import Child
+from workers.runtime.logs import Log
 from workers.settings.cluster import MemberSettings
 from workers.settings.sections import Config
 

@@ -30,15 +30,15 @@ from proxy.shm.script_records import ScriptRecords
 from proxy.shm.table_ids import LOCATION
 from proxy.storage.status import SETTLED
 from proxy.versions.hlc import HybridClock
-from workers.child import Child
-from workers.kernel_sockets import kernel_name, read_text, waiting_bytes
-from workers.memory import FLOOD, MemoryTrimmer
+from workers.runtime.child import Child
 from workers.settings.contents import DESTINATIONS, TABLES
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.node import ListenSettings
 from workers.settings.sections import Config
 from workers.settings.storage import StorageSettings
 from workers.settings.value_types import Endpoint
+from workers.system.kernel_sockets import kernel_name, read_text, waiting_bytes
+from workers.system.memory import FLOOD, MemoryTrimmer
 from workers.tables.folder import HISTORY
 from workers.timekeeper import process
 from workers.timekeeper.load import (

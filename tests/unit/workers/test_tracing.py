@@ -23,8 +23,8 @@ from tests import hep
 from tests.unit.dialog.calling import invite
 from tests.unit.workers.conftest import is_readable
 from tests.unit.workers.test_live_settings import with_one
-from workers.child import RevisionFollower
-from workers.internal_messages import InternalMessage
+from workers.runtime.child import RevisionFollower
+from workers.runtime.internal_messages import InternalMessage
 from workers.settings.tracing import TraceSettings
 from workers.tables.folder import MESSAGES
 from workers.tracer.collectors import AGAIN_S, HELD_BYTES, collector_of

@@ -22,19 +22,19 @@ from loadtests.nodes.servers import wait_for
 from loadtests.phones.wire import register
 from proxy.cluster.destinations import Destinations
 from proxy.constants import STREAM_LISTENERS, TCP, TLS, UDP
+from proxy.core.local_names import Identity
+from proxy.core.pending import Pending
+from proxy.core.signing.signer import Signer
 from proxy.dialog.layout import LEG_LOST
 from proxy.errors import ConfigError
+from proxy.features.auth.user_queries import ALIAS, SUBSCRIBER, URIS
+from proxy.features.b2bua.resume import resume
+from proxy.features.gateways.registration import GatewayRegistration
+from proxy.features.lookups.http_lookup import HttpQuestion
+from proxy.features.stored_requests.request_store import Row
 from proxy.gateways.gateway import GatewayEntry
 from proxy.gateways.route_book import RouteBook
 from proxy.limits.counters import INBOX_FULL, RECEIVED_DATAGRAMS, TURNS
-from proxy.routing.auth.user_questions import ALIAS, SUBSCRIBER, URIS
-from proxy.routing.client.registering import GatewayRegistration
-from proxy.routing.identity import Identity
-from proxy.routing.joints.resuming import resume
-from proxy.routing.kept_requests import Row
-from proxy.routing.questions.http_lookup import HttpQuestion
-from proxy.routing.questions.pending import Pending
-from proxy.routing.signing.signer import Signer
 from proxy.shm.changes import READERS
 from proxy.shm.cluster_page import ClusterPage
 from proxy.shm.gateway_table import DOWN
@@ -51,12 +51,12 @@ from tests.scenarios.telephone import Telephone
 from tests.unit.workers.test_live_settings import with_one
 from tests.unit.workers.test_resolver import DnsServer
 from tests.unit.workers.test_whole_worker import Office
-from workers.child import Child
 from workers.control.commands import Commands
-from workers.gateways import book_file
-from workers.internal_messages import InternalMessage, owner_of
-from workers.mailbox import Mailbox
-from workers.media_engines import engine_sets, use
+from workers.runtime.child import Child
+from workers.runtime.gateways import book_file
+from workers.runtime.internal_messages import InternalMessage, owner_of
+from workers.runtime.mailbox import Mailbox
+from workers.runtime.media_relays import engine_sets, use
 from workers.settings.phones import RegistrarSettings
 from workers.settings.policy_script import Script, compile_script
 from workers.settings.routing import ResolverSettings as Settings

@@ -14,10 +14,9 @@ import pytest
 
 from proxy.errors import SipherdError
 from proxy.limits import counters
-from workers import priority
-from workers.child import ChildSpec
-from workers.log_levels import shared_bytes
-from workers.revision import ConfigRevision
+from workers.runtime.child import ChildSpec
+from workers.runtime.log_levels import shared_bytes
+from workers.runtime.revision import ConfigRevision
 from workers.settings.live import fixed, moved
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
@@ -34,7 +33,8 @@ from workers.supervisor.upgrade_state import (
     SavedGeneration,
     UpgradeState,
 )
-from workers.version import VERSION
+from workers.system import priority
+from workers.system.version import VERSION
 
 
 def command(version: str = "1") -> Program:

@@ -11,11 +11,11 @@ from proxy.registrar.commit import commit_bindings
 from proxy.shm.changes import ChangeRing
 from proxy.shm.inbox import Inbox
 from tests.unit.workers.conftest import is_readable
-from workers.child import Child
-from workers.mailbox import Mailbox
+from workers.runtime.child import Child
+from workers.runtime.mailbox import Mailbox
+from workers.runtime.periodic_loop import take_turns
+from workers.system.wakeups import Bell, Readers, add_to, wake_owners
 from workers.timekeeper.rest import Rest
-from workers.turns import take_turns
-from workers.wakeups import Bell, Readers, add_to, wake_owners
 
 NOW = 1_700_000_000
 

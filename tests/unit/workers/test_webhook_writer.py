@@ -19,9 +19,9 @@ from proxy.shm.table_ids import DIALOGS, LOCATION
 from proxy.versions.hlc import HybridClock
 from tests.unit.dialog.calling import invite, response, within
 from tests.unit.workers.test_live_settings import with_one
-from workers.dialogs import tracker_of
-from workers.log_levels import LogLevels
-from workers.logs import Log, LogStyle
+from workers.runtime.dialogs import tracker_of
+from workers.runtime.log_levels import LogLevels
+from workers.runtime.logs import Log, LogStyle
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.settings.webhook import EVENTS, WebhookSettings

@@ -9,7 +9,6 @@ import inspect
 from collections.abc import Callable
 from typing import Any, Final
 
-from workers.child import Child
 from workers.control.commands.auth import Access
 from workers.control.commands.b2b import Bridges
 from workers.control.commands.cluster import Clusters
@@ -36,6 +35,7 @@ from workers.control.commands.status_report import StatusReport
 from workers.control.commands.storage import Databases
 from workers.control.commands.tracing import Traces
 from workers.control.statistics import meanings
+from workers.runtime.child import Child
 
 GROUPS: Final[tuple[type[CommandGroup], ...]] = (
     Core,

@@ -6,10 +6,9 @@ import time
 from ipaddress import ip_network
 from typing import Any, Final
 
-from proxy.routing.auth.address_groups import AddressGroups, AddressRow
-from proxy.routing.auth.answer_cache import ABSENT, FOUND, AnswerCache
-from proxy.routing.dialplan import Dialplan
-from workers.cached_answers import cache_of, forget_all, kept_under
+from proxy.features.auth.address_groups import AddressGroups, AddressRow
+from proxy.features.auth.result_cache import ABSENT, FOUND, AnswerCache
+from proxy.features.policy_tools.dialplan import Dialplan
 from workers.control.commands.command import (
     NOT_FOUND,
     CommandError,
@@ -18,7 +17,8 @@ from workers.control.commands.command import (
     command,
     text,
 )
-from workers.internal_messages import InternalMessage, send_internal
+from workers.runtime.internal_messages import InternalMessage, send_internal
+from workers.runtime.user_cache import cache_of, forget_all, kept_under
 from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS, AccessTables
 
 KINDS: Final = {b"s": "subscribers", b"a": "aliases", b"u": "uris"}

@@ -23,7 +23,7 @@ from proxy.dialog.record import find_leg, key_of
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.dialog.tracker import Tracker
 from proxy.errors import BadMessage, CorruptRecord
-from proxy.routing.joints.referral import plan_of
+from proxy.features.b2bua.refer import plan_of
 from proxy.sip.message import parse
 from proxy.sip.uri import parse_uri
 from workers.control.commands.command import (
@@ -34,7 +34,7 @@ from workers.control.commands.command import (
     text,
 )
 from workers.control.commands.tracked import TrackedCalls
-from workers.internal_messages import InternalMessage, send_to_owner
+from workers.runtime.internal_messages import InternalMessage, send_to_owner
 
 BAD_REQUEST: Final = 400
 BUSY: Final = 409

@@ -8,7 +8,6 @@ from typing import Any, Final
 import orjson
 
 from proxy.shm import table_ids
-from workers.child import Child
 from workers.control.commands.command import (
     INVALID_PARAMS,
     NOT_FOUND,
@@ -18,7 +17,8 @@ from workers.control.commands.command import (
     at_once,
     command,
 )
-from workers.internal_messages import InternalMessage
+from workers.runtime.child import Child
+from workers.runtime.internal_messages import InternalMessage
 
 PATIENCE_S: Final = 8.0
 STALE_S: Final = 10.0  # it is slow until then, on a busy machine; later it hangs, and is replaced

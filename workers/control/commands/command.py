@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar, get_args
 
 from proxy.shm.in_parts import in_parts
 from proxy.shm.table import Table
-from workers.child import Child
+from workers.runtime.child import Child
 
 INVALID_PARAMS: Final = -32_602
 METHOD_NOT_FOUND: Final = -32_601

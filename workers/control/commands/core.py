@@ -8,7 +8,6 @@ from typing import Any
 from proxy.constants import TRANSPORTS
 from proxy.shm.worker_table import WorkerPhase
 from proxy.sip.address import address_from
-from workers.child import Child
 from workers.control.commands.command import (
     INVALID_PARAMS,
     NOT_FOUND,
@@ -21,8 +20,9 @@ from workers.control.commands.command import (
 )
 from workers.control.health import not_loaded, pages_of
 from workers.control.statistics import Statistics
-from workers.log_levels import FIRST_WORKER_ROW, LEVELS
-from workers.version import VERSION
+from workers.runtime.child import Child
+from workers.runtime.log_levels import FIRST_WORKER_ROW, LEVELS
+from workers.system.version import VERSION
 
 
 class Core(CommandGroup):

@@ -15,10 +15,10 @@ from typing import Any, Final
 from proxy.cluster.destinations import FOUND, Destinations
 from proxy.dialog.profiles import GATEWAY, share_of
 from proxy.errors import TableFull
+from proxy.features.gateways.registration import STATES
 from proxy.gateways import health
 from proxy.gateways.gateway import ASKED_NEVER, GatewayEntry, counted_as
 from proxy.gateways.routes import Router
-from proxy.routing.client.registering import STATES
 from proxy.shm.gateway_table import (
     ANSWERED,
     CHANGED_AT,
@@ -38,8 +38,6 @@ from proxy.shm.gateway_table import (
 )
 from proxy.storage.kinds import Kind, StorageQuery, encode_question
 from proxy.versions.hlc import HybridClock
-from workers.child import Child
-from workers.clocks import wall_ms
 from workers.control.commands.command import (
     INVALID_PARAMS,
     NOT_FOUND,
@@ -50,7 +48,8 @@ from workers.control.commands.command import (
     text,
     typed,
 )
-from workers.gateways import (
+from workers.runtime.child import Child
+from workers.runtime.gateways import (
     DISPATCHER,
     GatewaySource,
     Group,
@@ -60,7 +59,8 @@ from workers.gateways import (
     switch,
     want,
 )
-from workers.storage_client import storage_mailbox
+from workers.runtime.storage_client import storage_mailbox
+from workers.system.clocks import wall_ms
 
 RELOAD_S: Final = 30.0
 MOST_CAPACITY: Final = 0xFFFF_FFFE  # the table keeps one more, in 32 bits

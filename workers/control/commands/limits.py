@@ -9,9 +9,6 @@ from proxy.limits import algorithms
 from proxy.limits.feedback import Gains
 from proxy.limits.source import source_of, source_text
 from proxy.shm import pipe_view
-from workers.bans import bans_of
-from workers.child import Child
-from workers.clocks import monotonic_ms
 from workers.control.commands.command import (
     INVALID_PARAMS,
     NOT_FOUND,
@@ -21,6 +18,9 @@ from workers.control.commands.command import (
     command,
     text,
 )
+from workers.runtime.bans import bans_of
+from workers.runtime.child import Child
+from workers.system.clocks import monotonic_ms
 
 MOST_GAIN = 1e6
 

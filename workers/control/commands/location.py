@@ -18,8 +18,6 @@ from proxy.sip.headers import parse_contacts
 from proxy.sip.socket_names import socket_name
 from proxy.sip.uri import parse_uri
 from proxy.versions.hlc import HybridClock
-from workers.child import Child
-from workers.clocks import wall_ms
 from workers.control.commands.command import (
     INVALID_PARAMS,
     NOT_FOUND,
@@ -29,8 +27,10 @@ from workers.control.commands.command import (
     command,
     text,
 )
+from workers.runtime.child import Child
 from workers.settings.registrar_rules import rules_of
-from workers.version import VERSION
+from workers.system.clocks import wall_ms
+from workers.system.version import VERSION
 
 TABLE: Final = "location"
 CONTROL_CALL_ID: Final = b"added-by-sipherd-ctl"

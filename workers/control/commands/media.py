@@ -7,10 +7,9 @@ from typing import Any, Final
 from proxy.gateways import health
 from proxy.gateways.gateway import GatewayEntry
 from proxy.shm.gateway_table import DISABLED, DOWN
-from workers.clocks import wall_ms
 from workers.control.commands.command import NOT_FOUND, SERVER_ERROR, CommandError, command, typed
 from workers.control.commands.gateways import StoredCommands
-from workers.media_engines import (
+from workers.runtime.media_relays import (
     EngineSets,
     engine_sets,
     engines_in,
@@ -19,6 +18,7 @@ from workers.media_engines import (
     use,
     use_everywhere,
 )
+from workers.system.clocks import wall_ms
 
 PROBE_FIRST: Final = "2"
 

@@ -7,8 +7,6 @@ from typing import Any
 from proxy.script_tables.record import FOR_EVER, Value
 from proxy.script_tables.table import ScriptTable, Writer, checked, read
 from proxy.versions.hlc import HybridClock
-from workers.child import Child
-from workers.clocks import wall_ms
 from workers.control.commands.command import (
     INVALID_PARAMS,
     NOT_FOUND,
@@ -18,6 +16,8 @@ from workers.control.commands.command import (
     command,
     text,
 )
+from workers.runtime.child import Child
+from workers.system.clocks import wall_ms
 
 MOST_LISTED = 10_000
 

@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from workers.child import Child
 from workers.control.commands.cluster import Clusters
 from workers.control.commands.command import (
     NOT_FOUND,
@@ -21,6 +20,7 @@ from workers.control.commands.command import (
 from workers.control.commands.gateways import GatewayCommands
 from workers.control.commands.storage import Databases
 from workers.control.health import HealthStatus, judge_now, pages_of
+from workers.runtime.child import Child
 
 NOT_READY: Final = -1
 READY: Final = 1

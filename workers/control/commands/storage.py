@@ -15,7 +15,7 @@ from workers.control.commands.command import (
     at_once,
     command,
 )
-from workers.storage_client import storage_mailbox
+from workers.runtime.storage_client import storage_mailbox
 
 PATIENCE_S: Final = 8.0
 

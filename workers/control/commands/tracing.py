@@ -20,7 +20,7 @@ from workers.control.commands.command import (
     command,
 )
 from workers.settings.tracing import collector
-from workers.wakeups import add_to
+from workers.system.wakeups import add_to
 
 FILTERS: Final = ("caller", "callee", "ip")
 PATIENCE_S: Final = 10.0  # for the tracer, which looks ten times a second, on a busy machine too

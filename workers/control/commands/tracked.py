@@ -14,10 +14,8 @@ from proxy.dialog.due import may_be_removed
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import Tracker
 from proxy.errors import CorruptRecord
-from proxy.routing.client.own_requests import END_HEADERS
+from proxy.features.uac.dialog_requests import END_HEADERS
 from proxy.versions.hlc import HybridClock
-from workers.child import Child
-from workers.clocks import wall_ms
 from workers.control.commands.command import (
     INVALID_PARAMS,
     NOT_FOUND,
@@ -25,8 +23,10 @@ from workers.control.commands.command import (
     CommandGroup,
     text,
 )
-from workers.dialogs import tracker_of
-from workers.internal_messages import InternalMessage, send_to_owner
+from workers.runtime.child import Child
+from workers.runtime.dialogs import tracker_of
+from workers.runtime.internal_messages import InternalMessage, send_to_owner
+from workers.system.clocks import wall_ms
 
 ATTEMPTS: Final = 64  # an operator's command should not lose to a busy call
 RINGS: Final = (DialogState.UNCONFIRMED, DialogState.EARLY)

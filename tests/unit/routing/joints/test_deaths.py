@@ -5,7 +5,7 @@ from contextlib import suppress
 import pytest
 
 from proxy.dialog.joint import JOINING, plan_in
-from proxy.routing.joints.transfer import Transfer
+from proxy.features.b2bua.transfer import Transfer
 from tests.unit.routing.joints.test_lamps import SDP, Phone
 from tests.unit.subscriptions.office import DeskPhone, Office
 from tests.unit.subscriptions.test_lamps import answer, ring
@@ -64,7 +64,7 @@ def test_the_new_party_has_an_offer_though_a_worker_dies_as_it_makes_that(
         raise Killed
 
     with monkeypatch.context() as patch, suppress(Killed):
-        patch.setattr("proxy.routing.joints.accepting.offer_of", die)
+        patch.setattr("proxy.features.b2bua.refer_handler.offer_of", die)
         if is_command:
             both = [Party(uri.encode(), b"") for uri in (first.contact, third.aor)]
             begin_call(office.world.joints.tracker, *both, {}, (b"one", b"two"))

@@ -5,9 +5,9 @@ import pytest
 from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.joint import Joint
 from proxy.dialog.profiles import GATEWAY, PARKED
-from proxy.routing.joints.offering import is_answer
-from proxy.routing.joints.own_side import vacate
-from proxy.routing.joints.parking import who_parked
+from proxy.features.b2bua.local_leg import vacate
+from proxy.features.b2bua.offer_answer import is_answer
+from proxy.features.b2bua.parking import who_parked
 from proxy.sip.description import parse_description
 from proxy.sip.message import Message
 from tests.scenarios.flow import Flow

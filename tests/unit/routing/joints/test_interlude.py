@@ -2,8 +2,8 @@
 
 import pytest
 
+from proxy.features.b2bua.attended_transfer import on_hold
 from proxy.limits.bounds import DIALOG_SDP_BYTES
-from proxy.routing.joints.consulting import on_hold
 from tests.scenarios.policies import plays_music_to_an_offer, with_registrar
 from tests.unit.routing.joints.test_deaths import carried
 from tests.unit.routing.joints.test_fetching import Fetching

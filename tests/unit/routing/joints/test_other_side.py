@@ -8,7 +8,7 @@ import pytest
 
 from proxy.dialog.joint import CALLING, End, Plan, keep_plan, leave_open
 from proxy.dialog.record import find_leg
-from proxy.routing.joints.other_side import OtherSide
+from proxy.features.b2bua.remote_party import OtherSide
 from tests.scenarios.telephone import Telephone
 from tests.unit.routing.joints.test_accepting import Call
 from workers.testing.policy_kit import PolicyKit, address

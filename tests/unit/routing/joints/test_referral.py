@@ -4,9 +4,9 @@ import pytest
 
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.joint import End
+from proxy.features.b2bua.refer import Wish, moved_name, wish_in
+from proxy.features.b2bua.reinvite import retarget
 from proxy.registrar.domains import Domains
-from proxy.routing.joints.referral import Wish, moved_name, wish_in
-from proxy.routing.joints.reinvite import retarget
 from proxy.sip.message import Message, parse
 from tests.unit.routing.bench import request
 

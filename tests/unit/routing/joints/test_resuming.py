@@ -8,11 +8,11 @@ from proxy.dialog.joint import ASKING, End, Plan, keep_plan, leave_open
 from proxy.dialog.layout import SIGNED_FROM
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.sweep import Sweep
-from proxy.routing.joints import resuming
-from proxy.routing.joints.consulting import consulted, want_offer
-from proxy.routing.joints.referral import plan_of
-from proxy.routing.joints.reinvite import Refresh
-from proxy.routing.joints.streams import with_values
+from proxy.features.b2bua import resume
+from proxy.features.b2bua.attended_transfer import consulted, want_offer
+from proxy.features.b2bua.bridged_media import with_values
+from proxy.features.b2bua.refer import plan_of
+from proxy.features.b2bua.reinvite import Refresh
 from proxy.sip.header_ids import CALL_ID, CONTACT, CSEQ, FROM, TO
 from proxy.sip.message import parse
 from proxy.sip.scanner import call_id_hash, hash_call_id
@@ -85,7 +85,7 @@ def test_the_new_call_comes_from_where_who_leaves_is(tmp_path, is_caller):
     assert dialog.change(lambda record: keep_plan(record, plan) is None)
     joints.own.look(dialog.key)
     assert seen[-1] == ((b"192.0.2.1", 1) if is_caller else (b"192.0.2.2", 2))
-    payer = resuming.payer(flow.world.worker, [(dialog.record(), plan.leaver(dialog.key))])
+    payer = resume.payer(flow.world.worker, [(dialog.record(), plan.leaver(dialog.key))])
     assert (payer.name, payer.domain) == (b"a@b", b"example.com")
 
 
@@ -123,7 +123,7 @@ def test_without_passwords_the_user_of_ours_in_a_call_pays(is_caller, other):
     names = (b"sip:b%6fb@192.0.2.100", other)[:: 1 if is_caller else -1]
     record = DialogRecord(b"c\0a", from_uri=names[0], to_uri=names[1], callees=[Leg(b"b")])
     ours = End(record.key, b"", b"b", is_caller)
-    found = resuming.payer(PolicyKit().world.worker, [(record, ours.other), (record, ours)])
+    found = resume.payer(PolicyKit().world.worker, [(record, ours.other), (record, ours)])
     assert found.aor == b"bob@example.com"
 
 
@@ -308,7 +308,7 @@ def test_the_next_worker_makes_the_call_as_it_was_asked_for(tmp_path):
 def test_who_has_paid_for_either_of_two_joined_calls_pays():
     first, second = DialogRecord(b"c\0a"), DialogRecord(b"c\0b", forwarded_by=b"bob@example.com")
     talkers = [(each, End(each.key, b"", b"x", True)) for each in (first, second)]
-    assert resuming.payer(PolicyKit().world.worker, talkers).aor == b"bob@example.com"
+    assert resume.payer(PolicyKit().world.worker, talkers).aor == b"bob@example.com"
 
 
 def test_a_side_moves_by_its_first_2xx_to_a_ping():

@@ -6,8 +6,8 @@ import pytest
 
 from proxy.dialog.joint import plan_in
 from proxy.dialog.session_timers import timers_of
-from proxy.routing.joints.renewal import to_renew
-from proxy.routing.media.wanted import anchor
+from proxy.features.b2bua.session_refresh import to_renew
+from proxy.features.media.anchor_options import anchor
 from tests.scenarios import policies
 from tests.unit.routing.joints.test_deaths import carried
 from tests.unit.routing.joints.test_lamps import SDP

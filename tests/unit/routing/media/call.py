@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proxy.dialog.call_detail import call_detail
 from proxy.dialog.decoded import decode
-from proxy.routing.client.own_requests import OwnRequests
+from proxy.features.uac.dialog_requests import OwnRequests
 from tests.scenarios.flow import TellingSweep
 from tests.scenarios.telephone import Telephone
 from tests.unit.routing.media.fake_engine import Stage, port_in, sdp

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from proxy.features.media.anchoring import Anchoring
+from proxy.features.media.bencode import decoded, encoded
+from proxy.features.media.relays import MediaEngines
 from proxy.gateways.gateway import Gateway, GatewayEntry
-from proxy.routing.media.anchoring import Anchoring
-from proxy.routing.media.bencode import decoded, encoded
-from proxy.routing.media.engines import MediaEngines
 from proxy.shm.gateway_table import GatewayTable
 from proxy.sip.description import description_of
 from proxy.sip.message import Message

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from proxy.features.media.anchor_options import anchor
+from proxy.features.media.anchoring import ROUNDS
+from proxy.features.media.relays import PATIENCE
 from proxy.limits.bounds import MEDIA_QUESTIONS
-from proxy.routing.media.anchoring import ROUNDS
-from proxy.routing.media.engines import PATIENCE
-from proxy.routing.media.wanted import anchor
 from tests.unit.routing.media.call import TYPE, Call
 from tests.unit.routing.media.fake_engine import (
     HELD,

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.routing.media.bencode import decoded, encoded
+from proxy.features.media.bencode import decoded, encoded
 
 VALUES = st.recursive(
     st.integers() | st.binary(max_size=20),

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.routing.media.music import play
-from proxy.routing.media.wanted import anchor
+from proxy.features.media.anchor_options import anchor
+from proxy.features.media.music_on_hold import play
 from tests.scenarios.world import address
 from tests.unit.routing.media.call import Call
 from tests.unit.routing.media.fake_engine import FakeEngine, Stage, anchoring, sdp

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from proxy.features.media.anchor_options import anchor
+from proxy.features.media.bencode import encoded
+from proxy.features.media.quality import quality_of
+from proxy.features.media.relays import FAILED, PAID_AT_ONCE, read_answer
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.limits.bounds import MEDIA_QUESTIONS
-from proxy.routing.media.bencode import encoded
-from proxy.routing.media.engines import FAILED, PAID_AT_ONCE, read_answer
-from proxy.routing.media.quality import quality_of
-from proxy.routing.media.wanted import anchor
 from proxy.shm.gateway_table import RETRY_AT
 from tests.unit.routing.media.call import Call
 from tests.unit.routing.media.fake_engine import Stage, anchoring, port_in, sdp

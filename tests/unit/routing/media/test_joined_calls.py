@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.routing.media.wanted import anchor
+from proxy.features.media.anchor_options import anchor
 from tests.scenarios.policies import parks
 from tests.unit.routing.media.call import Call
 from tests.unit.routing.media.fake_engine import Stage, anchored, port_in, sdp, transferring

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.routing.media.music import play, played, stop
-from proxy.routing.media.wanted import anchor
+from proxy.features.media.anchor_options import anchor
+from proxy.features.media.music_on_hold import play, played, stop
 from tests.scenarios.policies import parks, with_registrar
 from tests.unit.routing.media.call import Call
 from tests.unit.routing.media.fake_engine import Stage, anchored, port_in, sdp, transferring

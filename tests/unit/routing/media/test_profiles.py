@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.constants import TLS, UDP, WS, WSS
-from proxy.routing.media.profiles import for_caller, wishes
+from proxy.features.media.profiles import for_caller, wishes
 
 PLAIN, BROWSER = b"m=audio 4000 RTP/AVP 0", b"m=audio 4000 UDP/TLS/RTP/SAVPF 111"
 

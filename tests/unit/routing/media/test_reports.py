@@ -10,10 +10,10 @@ from proxy.dialog.call_detail import call_detail
 from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.hidden import TO_CALLER, Hidden
 from proxy.dialog.layout import SEALED
-from proxy.routing.hiding.between import tag_shown
-from proxy.routing.hiding.call_ids import call_id_shown
-from proxy.routing.media.anchoring import hear
-from proxy.routing.media.quality import found_in, in_all, with_found
+from proxy.features.media.anchoring import hear
+from proxy.features.media.quality import found_in, in_all, with_found
+from proxy.features.topology_hiding.b2bua_tags import tag_shown
+from proxy.features.topology_hiding.call_ids import call_id_shown
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
 from workers.settings.storage import DialogSettings

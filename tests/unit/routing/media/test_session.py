@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
+from proxy.features.media.session import MediaSession, Side
 from proxy.limits.bounds import MEDIA_RECORD_BYTES, MEDIA_SIDES
-from proxy.routing.media.session import MediaSession, Side
 from proxy.shm.named_values import listed
 from proxy.sip.address import address_of
 from proxy.sip.message import Message, parse

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.routing.next_hop.homes import Homes
+from proxy.features.home_nodes.forwarding import Homes
 from tests.unit.routing.toll_fraud.agents import (
     ALICE,
     BOB,

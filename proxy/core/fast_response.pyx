@@ -1,0 +1,447 @@
+"""An ordinary response, compared with the request that it answers and passed on as it lies there.
+
+A 1xx or 2xx repeats what was sent: our Via, those below it, From, Call-ID and CSeq. What is the
+same byte for byte needs no parser. `passed_on` finds the branch in the first line behind the status
+line, compares, looks through the other lines for what a proxy has to act on, and sends all but our
+Via upstream. A dialog that learns from it gets a Message made of the same comparison. Whatever else
+it meets, it gives up before it has changed anything, and the general code begins anew.
+"""
+
+cimport cython
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+from libc.string cimport memcmp, memcpy
+
+from proxy.registrar.lookup cimport Target
+from proxy.core.branch cimport Branch
+from proxy.core.relay cimport Relay
+from proxy.core.fork cimport Fork
+from proxy.shm.process_table cimport Counters
+from proxy.sip.address cimport Address
+from proxy.sip.grammar cimport (
+    PARAM,
+    PRINTABLE,
+    TOKEN,
+    Bytes,
+    cut,
+    find_byte,
+    header_id_at,
+    name_length,
+    same_bytes,
+    scan_number,
+    span_param,
+    span_printable,
+    word_at,
+)
+from proxy.sip.message cimport Message
+from proxy.sip.values cimport scan_via
+from proxy.transaction.layer cimport Transaction, TransactionLayer
+from proxy.transaction.matching cimport Matched, Matching, fetch, spread
+
+from proxy import constants
+from proxy.limits import bounds, counters
+from proxy.sip import header_ids
+from proxy.transaction import states
+
+cdef int BRANCH_BYTES = constants.BRANCH_BYTES
+cdef int COOKIE_BYTES = len(constants.BRANCH_COOKIE)
+cdef int DATAGRAM_BYTES = bounds.DATAGRAM_BYTES
+cdef int HEADER_LINES = bounds.HEADER_LINES
+cdef int HEADER_LINE_BYTES = bounds.HEADER_LINE_BYTES
+cdef int HEADER_NAME_BYTES = bounds.HEADER_NAME_BYTES
+cdef int TAG_BYTES = bounds.TAG_BYTES
+cdef int CALL_ID = header_ids.CALL_ID
+cdef int CONTACT = header_ids.CONTACT
+cdef int CONTENT_LENGTH = header_ids.CONTENT_LENGTH
+cdef int CSEQ = header_ids.CSEQ
+cdef int FROM = header_ids.FROM
+cdef int MAX_FORWARDS = header_ids.MAX_FORWARDS
+cdef int PRIVACY = header_ids.PRIVACY
+cdef int REMOTE_PARTY_ID = header_ids.REMOTE_PARTY_ID
+cdef int TO = header_ids.TO
+cdef int VIA = header_ids.VIA
+cdef unsigned long long SINGLETON_BITS = header_ids.SINGLETON_BITS
+cdef unsigned long long REQUIRED_BITS = header_ids.REQUIRED_BITS
+cdef int RCV_REPLIES = counters.RCV_REPLIES
+cdef int TM_RECEIVED_REPLIES = counters.TM_RECEIVED_REPLIES
+cdef int PROVISIONAL = states.Stimulus.PROVISIONAL
+cdef int SUCCESS = states.Stimulus.SUCCESS
+cdef unsigned long long VERSION = int.from_bytes(b"SIP/2.0 ", "little")
+cdef unsigned long long TAG_IS = int.from_bytes(b";tag=", "little")
+cdef unsigned long long VIA_IS = int.from_bytes(b"Via: ", "little")
+cdef unsigned long long FROM_IS = int.from_bytes(b"From: ", "little")
+cdef unsigned long long TO_IS = int.from_bytes(b"To: ", "little")
+cdef unsigned long long CSEQ_IS = int.from_bytes(b"CSeq: ", "little")
+cdef unsigned long long CALL_ID_IS = int.from_bytes(b"Call-ID:", "little")
+cdef unsigned long long CONTACT_IS = int.from_bytes(b"Contact:", "little")
+cdef unsigned long long FOUR = 0xFFFFFFFF
+cdef unsigned long long SIX = 0xFFFFFFFFFFFF
+cdef unsigned long long FIVE = 0xFFFFFFFFFF  # bytes of a word
+
+
+cdef struct Found:
+    int body_start
+    int body_end
+    int contact  # where its value starts; 0 for none
+    int contact_end
+
+
+cdef inline int ends_line(Bytes p, int i) noexcept:
+    """Whether a header line ends here, and does not go on behind a fold."""
+    return p[i] == c"\r" and p[i + 1] == c"\n" and p[i + 2] != c" " and p[i + 2] != c"\t"
+
+
+cdef inline int branch_at(WorkerContext worker, Bytes p, int end, int listener) noexcept:
+    """Where the branch lies, if the first header is a Via as we write it; else 0."""
+    cdef int line
+    cdef bytes via
+    cdef int size
+    if end < 32 or end > DATAGRAM_BYTES or word_at(p, 0) != VERSION:
+        return 0
+    if not 0 <= listener < len(worker.identity.vias):
+        return 0
+    line = find_byte(p, 12, end, c"\n") + 1
+    via = <bytes>worker.identity.vias[listener]
+    size = <int>PyBytes_GET_SIZE(via)
+    if line == 0 or line + size + BRANCH_BYTES + 3 > end:
+        return 0
+    if memcmp(p + line, PyBytes_AS_STRING(via), size) != 0:
+        return 0
+    line += size
+    size = line + BRANCH_BYTES
+    return line if ends_line(p, size) or p[size] == c";" else 0
+
+
+cdef inline int behind_way(Bytes p, int i, int end, Address source) noexcept:
+    """Where our Via ends whose branch ends at `i`, if it names the caller's connection; else 0."""
+    cdef int size
+    if source.flow == 0:
+        return i if ends_line(p, i) else 0
+    size = <int>PyBytes_GET_SIZE(source.way)
+    if i + size + 6 > end or p[i] != c";" or p[i + 1] != c"i" or p[i + 2] != c"=":
+        return 0
+    i += 3
+    if size == 0 or memcmp(p + i, PyBytes_AS_STRING(source.way), size) != 0:
+        return 0
+    return i + size if ends_line(p, i + size) else 0
+
+
+cdef bint is_awaited(WorkerContext worker, bytes data, int listener) except -1:
+    """Whether this may be such a response; memory fetches what it will be matched with."""
+    cdef Bytes p = data
+    cdef int at = branch_at(worker, p, <int>PyBytes_GET_SIZE(data), listener)
+    cdef Matching clients
+    if at == 0:
+        return False
+    clients = worker.layer.clients
+    fetch(clients.places, spread(p + at, COOKIE_BYTES) & clients.mask)
+    return True
+
+
+cdef Transaction client_of(Matching clients, Bytes branch):
+    """The latest client transaction with this branch."""
+    cdef Py_hash_t mark = spread(branch, COOKIE_BYTES)
+    cdef Matched one = clients.places[mark & clients.mask]
+    while one is not None:
+        if (
+            one.mark == mark
+            and PyBytes_GET_SIZE(one.key) == BRANCH_BYTES
+            and memcmp(PyBytes_AS_STRING(one.key), branch, BRANCH_BYTES) == 0
+        ):
+            return <Transaction>one
+        one = one.beside
+    return None
+
+
+cpdef bint passed_on(WorkerContext worker, bytes data, int listener) except -1:
+    """Send a response upstream; False, and nothing has changed, where more has to be known."""
+    cdef Bytes p = data
+    cdef int end = <int>PyBytes_GET_SIZE(data)
+    cdef int at = branch_at(worker, p, end, listener)
+    cdef int status, line, after
+    cdef Found found
+    cdef TransactionLayer layer
+    cdef Transaction client
+    cdef Branch branch
+    cdef Fork context
+    cdef Counters counts
+    cdef bytes datagram = None
+    cdef Message message = None  # for a dialog that learns from it
+    cdef char *room
+    if at == 0:
+        return False
+    status = 100 * (p[8] - 48) + 10 * (p[9] - 48) + p[10] - 48
+    if not 100 <= status < 300 or p[9] > c"9" or p[10] > c"9" or p[9] < c"0" or p[10] < c"0":
+        return False
+    layer = worker.layer
+    client = client_of(layer.clients, p + at)
+    if client is None or type(client.user) is not Branch:
+        return False
+    branch = <Branch>client.user
+    if branch.client is not client or type(branch.context) is not Fork:
+        return False
+    context = <Fork>branch.context
+    if context.relay is None or context.number or context.rewriter is not None:
+        return False
+    line = span_printable(p, 11, end, PRINTABLE)
+    after = behind_way(p, at + BRANCH_BYTES, end, context.relay.source) + 2
+    if after == 2:
+        return False
+    if p[11] != c" " or p[line] != c"\r" or p[line + 1] != c"\n" or line > HEADER_LINE_BYTES:
+        return False
+    line += 2
+    if context.calls is not None and context.invite and status > 100:
+        message = Message.__new__(Message)
+        message._begin(data)
+        enter(message, 0, VIA, line, line + 5, after - 2)
+    if not repeats(p, after, end, context.relay, &found, message):
+        return False
+    if found.contact and status > 100 and not is_reached(p, &found, context, branch, client):
+        return False
+    if message is not None:
+        fill_in(message, status, context.relay.message, client.key)
+
+    counts = worker.counters
+    counts.add(RCV_REPLIES, 1)
+    counts.add(TM_RECEIVED_REPLIES, 1)
+    layer.admit(client, end)
+    if status > 100:
+        datagram = PyBytes_FromStringAndSize(NULL, line + found.body_end - after)
+        room = PyBytes_AS_STRING(datagram)
+        memcpy(room, p, line)
+        memcpy(room + line, p + after, found.body_end - after)
+    if layer.drive(client, PROVISIONAL if status < 200 else SUCCESS, None, worker.now):
+        branch.datagram = datagram
+        branch.edits = ()
+        if message is None or (found.contact and not branch.target.received):
+            branch.reached = b""  # is_reached() has seen to it
+        elif found.contact:
+            context.find_callee(message, branch, client)
+        if status < 200:
+            context.progress(branch, status, message, worker.now)
+        else:
+            context.succeed(branch, status, message, worker.now)
+    return True
+
+
+cdef inline void enter(
+    Message made, int index, int number, int start, int value, int end
+) noexcept:
+    """Note a header line as parse() does."""
+    made.header_id[index] = number
+    made.name_start[index] = start
+    made.value_start[index] = value
+    made.value_end[index] = end
+    if number:
+        if made._first[number]:
+            made._next[made._last[number] - 1] = index + 1
+        else:
+            made._first[number] = index + 1
+        made._last[number] = index + 1
+
+
+cdef inline void shift(int *to, int *at, int by) noexcept:
+    """An address as scan_name_addr() has it, of the same text elsewhere."""
+    cdef int slot
+    for slot in range(18):
+        to[slot] = at[slot] + by if at[slot] >= 0 else -1
+    to[8] = at[8]
+
+
+cdef int fill_in(Message made, int status, Message sent, bytes branch) except -1:
+    """What parse() would find in a response whose lines are noted, and repeat those of `sent`."""
+    cdef Bytes p = made.data
+    cdef int at = made._first[FROM] - 1
+    cdef int to = made._first[TO] - 1
+    made.status = status
+    made.method = made.cseq_method = sent.cseq_method
+    made.cseq = sent.cseq
+    made.call_id = sent.call_id
+    made.branch = branch
+    made.via_count = sent.via_count + 1
+    scan_via(p, made.value_start[0], made.value_end[0], made.via_at)
+    shift(
+        made.from_at, sent.from_at, made.value_start[at] - sent.value_start[sent._first[FROM] - 1]
+    )
+    shift(made.to_at, sent.to_at, made.value_start[to] - sent.value_start[sent._first[TO] - 1])
+    made.from_tag = sent.from_tag
+    made.to_tag = sent.to_tag
+    if sent.to_at[6] < 0 and made.value_end[to] > made.to_at[5]:
+        made.to_at[6] = made.to_at[5] + 5  # ;tag=
+        made.to_at[5] = made.to_at[7] = made.value_end[to]
+        made.to_tag = cut(made.data, made.to_at[6], made.to_at[7])
+    return 0
+
+
+cdef inline int usual_name(Bytes p, int *i, int end) noexcept:
+    """The number of a header that all messages have, and past its colon; 0 for any other."""
+    cdef unsigned long long word
+    if i[0] + 8 > end:
+        return 0
+    word = word_at(p, i[0])
+    if word & FIVE == VIA_IS:
+        i[0] += 5
+        return VIA
+    if word & SIX == FROM_IS:
+        i[0] += 6
+        return FROM
+    if word & FOUR == TO_IS:
+        i[0] += 4
+        return TO
+    if word == CALL_ID_IS:
+        i[0] += 8
+        return CALL_ID
+    if word & SIX == CSEQ_IS:
+        i[0] += 6
+        return CSEQ
+    if word == CONTACT_IS:
+        i[0] += 8
+        return CONTACT
+    return 0
+
+
+cdef inline int behind(Bytes p, int i, int end, Bytes text, int start, int stop) noexcept:
+    """Where what repeats text[start:stop] ends; -1 where something else stands at `i`."""
+    cdef int after = i + stop - start
+    return after if after <= end and same_bytes(p, i, text, start, stop - start) else -1
+
+
+cdef bint repeats(
+    Bytes p, int i, int end, Relay relay, Found *found, Message made
+) except -1:
+    """Whether the headers from `i` on repeat those of the request, and parse() takes the others.
+
+    Ours, the topmost Via, stands before them. `made`, if it is wanted, gets all lines.
+    """
+    cdef Message sent = relay.message
+    cdef Bytes q = sent.data
+    cdef unsigned long long seen = 0
+    cdef unsigned long long one = 1
+    cdef int count = 1
+    cdef int via = sent._first[VIA] - 1  # the next that has to come
+    cdef int start, value, number, index, size, length_at, length_end
+    cdef long long length
+    if sent.via_at[13] != sent.value_end[via]:
+        return False  # several in one line
+    length_at = length_end = found.contact = found.contact_end = 0
+    found.body_start = found.body_end = 0
+    while p[i] != c"\r":
+        start = i
+        number = usual_name(p, &i, end)
+        if number == 0:
+            size = name_length(p, i, end)
+            number = header_id_at(p, i, i + size, end) if size else 0
+            i += size
+            if number == 0:
+                i = start
+                while TOKEN[p[i]]:
+                    i += 1
+                if p[i] != c":" or i == start or i - start > HEADER_NAME_BYTES:
+                    return False
+                number = header_id_at(p, start, i, end)
+            i += 1
+        while p[i] == c" " or p[i] == c"\t":
+            i += 1
+        value = i
+        if number == VIA:
+            if via < 0:
+                return False
+            if via == sent._first[VIA] - 1:
+                i = behind(p, i, end, relay.top_via, 0, <int>PyBytes_GET_SIZE(relay.top_via))
+            else:
+                i = behind(p, i, end, q, sent.value_start[via], sent.value_end[via])
+            if i < 0:
+                return False
+            via = sent._next[via] - 1
+        elif number and number <= CSEQ:  # From, To, Call-ID, CSeq
+            index = sent._first[number] - 1
+            i = behind(p, i, end, q, sent.value_start[index], sent.value_end[index])
+            if i < 0:
+                return False
+            if (
+                number == TO and sent.to_at[6] < 0
+                and i + 8 <= end and word_at(p, i) & FIVE == TAG_IS
+            ):
+                size = i + 5
+                i = span_param(p, size, end, PARAM)
+                if i == size or i - size > TAG_BYTES:
+                    return False
+        else:
+            size = i
+            i = span_printable(p, i, end, PRINTABLE)
+            if p[i - 1] == c" ":
+                return False  # to be trimmed
+            if number == CONTACT:
+                if found.contact == 0:
+                    found.contact = size
+                    found.contact_end = i
+            elif number == CONTENT_LENGTH:
+                length_at = size
+                length_end = i
+            elif number == PRIVACY or number == REMOTE_PARTY_ID or number == MAX_FORWARDS:
+                return False
+        if not ends_line(p, i):
+            return False
+        if count == HEADER_LINES:
+            return False
+        if made is not None:
+            enter(made, count, number, start, value, i)
+        i += 2
+        count += 1
+        if i - start > HEADER_LINE_BYTES:
+            return False
+        if number:
+            if seen & SINGLETON_BITS & one << number:
+                return False
+            seen |= one << number
+    if p[i + 1] != c"\n" or via >= 0 or seen & REQUIRED_BITS != REQUIRED_BITS:
+        return False
+    found.body_start = i + 2
+    if not length_at:
+        return False  # the parser may have to give it one
+    length = scan_number(p, length_at, length_end, DATAGRAM_BYTES)
+    if not 0 <= length <= end - found.body_start:
+        return False
+    found.body_end = found.body_start + <int>length
+    if made is not None:
+        made._seen = seen
+        made.header_count = count
+        made.name_start[count] = made.headers_end = i
+        made.first_line_end = made.name_start[0]
+        made.body_start = found.body_start
+        made.body_end = found.body_end
+        made.content_length = found.body_end - found.body_start
+    return True
+
+
+cdef bint is_reached(
+    Bytes p, Found *found, Fork context, Branch branch, Transaction client
+) except -1:
+    """Whether the callee is where its Contact says, or the caller knows where that is."""
+    cdef Target target = branch.target
+    cdef Address seen = client.address
+    cdef bytes text
+    cdef int at, size
+    if target.path or (context.within and context.calls is not None):
+        return False
+    if target.received or context.within:
+        text = target.uri
+        size = <int>PyBytes_GET_SIZE(text)
+        at = found.contact + 1
+        if (
+            found.contact_end - at != size + 1
+            or p[at - 1] != c"<"
+            or p[at + size] != c">"
+            or memcmp(p + at, PyBytes_AS_STRING(text), size) != 0
+        ):
+            return False
+        if target.received:
+            return True
+    text = seen.host
+    size = <int>PyBytes_GET_SIZE(text)
+    at = find_byte(p, found.contact, found.contact_end, c"@") + 1
+    return (
+        at > 0
+        and at + size < found.contact_end
+        and memcmp(p + at, PyBytes_AS_STRING(text), size) == 0
+        and (p[at + size] == c":" or p[at + size] == c">" or p[at + size] == c";")
+    )

@@ -1,0 +1,21 @@
+cimport cython
+
+from proxy.core.signing.signer cimport Signer, hex_digits
+from proxy.core.relay cimport Relay
+from proxy.core.context cimport WorkerContext
+from proxy.sip.address cimport Address
+from proxy.sip.headers cimport Via
+from proxy.sip.message cimport Message
+
+cdef int BRANCH_BYTES, SPIRALS, VIA
+
+@cython.locals(message=Message, loop=bytes, values=list, index=Py_ssize_t, via=Via, below=Via,
+               ours=bint)
+cpdef bint has_looped(Relay relay, Address source) except *
+@cython.locals(origin=bytes)
+cdef bint is_same_sender(Via before, Via now, Address source) except *
+@cython.locals(count=int, via=Via)
+cpdef int visits(Relay relay) except -1
+@cython.locals(worker=WorkerContext, values=list, via=Via, below=Via, origin=bytes,
+               index=Py_ssize_t)
+cpdef bytes first_branch(Relay relay)

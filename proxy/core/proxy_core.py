@@ -1,0 +1,295 @@
+"""The proxy core (RFC 3261 §16): where every datagram of a worker comes in.
+
+Requests of known transactions and all responses go to the transaction layer; a new request goes
+to the policy. What belongs to a transaction that this worker never saw is sent on by stray.py.
+"""
+
+from __future__ import annotations
+
+from traceback import format_tb
+
+import cython
+
+from proxy.api.request import Policy, Request, request_from
+from proxy.constants import INTERNAL_LISTENER
+from proxy.core.context import WorkerContext
+from proxy.core.overload import turns_away
+from proxy.core.stateless import ack_passed_on, send_ack, send_back, send_on
+from proxy.errors import BadMessage, BadUri
+from proxy.features.topology_hiding.requests import uncovered
+from proxy.limits.counters import (
+    BAD_MSG_HDR,
+    BAD_URIS_RCVD,
+    DROP_REQUESTS,
+    DROPPED_MALFORMED,
+    ERR_REPLIES,
+    ERR_REQUESTS,
+    INTERNAL_ERRORS,
+    INTERNAL_MESSAGES,
+    KEEPALIVES,
+    RCV_REPLIES,
+    RCV_REQUESTS,
+    RETRANSMISSIONS_ABSORBED,
+    SL_CLASS_REPLIES,
+    SL_SENT_ERR_REPLIES,
+    SL_SENT_REPLIES,
+    STUN,
+    TM_RECEIVED_REPLIES,
+)
+from proxy.sip import scanner
+from proxy.sip.address import Address, address_from
+from proxy.sip.message import Message, parse
+from proxy.sip.patching import reason_lines
+from proxy.sip.refusal import refusal, refusal_address
+from proxy.sip.scanner import classify
+from proxy.sip.stun import stun_binding_response
+from proxy.transaction.states import Found
+
+if not cython.compiled:
+
+    def is_awaited(worker: WorkerContext, data: bytes, listener: int) -> bool:
+        """Whether the short way of usual_response.pyx may be open: it is compiled, or none."""
+        return False
+
+    def passed_on(worker: WorkerContext, data: bytes, listener: int) -> bool:
+        """Whether it has been taken."""
+        return False
+
+
+ABSORBED = int(Found.ABSORBED)
+NEW_REQUEST = int(Found.NEW_REQUEST)
+SPARE_RESPONSE = int(Found.SPARE_RESPONSE)
+STRAY_ACK = int(Found.STRAY_ACK)
+STRAY_RESPONSE = int(Found.STRAY_RESPONSE)
+KIND_SIP = scanner.SIP
+KIND_STUN = scanner.STUN
+TRACE_CHARACTERS = 2_500
+UNREAD = object()  # in the place of a response that perhaps nobody needs as a Message
+STAGE = 32  # messages that are read together (ARCHITECTURE.md, decisions)
+
+
+class ProxyCore:
+    """One worker's proxy: `receive` datagrams, send what gathers in `node.layer.outbox`."""
+
+    def __init__(self, worker: WorkerContext, policy: Policy) -> None:
+        self.worker = worker
+        self.policy = policy
+        self.renames = False  # whether it ever shows another caller than there is
+
+    def receive_batch(self, batch: list[tuple[int, bytes, int, bytes]]) -> None:
+        """Datagrams as a socket or an inbox gives them: (listener, sockaddr, ns, data).
+
+        Some are read before the first of them is acted on, and then responses come first: the
+        code that reads, that for responses and that for requests do not fit side by side into a
+        processor's first cache. UDP promises no order between what two parties send.
+        """
+        layer = self.worker.layer
+        start = 0
+        while start < len(batch):
+            part = batch[start : start + STAGE]
+            found = [
+                UNREAD if is_awaited(self.worker, data, listener) else read(listener, data)
+                for listener, _, _, data in part
+            ]
+            answers = 0  # one bit for each: whether it is a response
+            for index in range(len(found)):
+                one = found[index]
+                if one is UNREAD:
+                    answers |= 1 << index
+                elif isinstance(one, Message):
+                    message = one
+                    if not message.is_request:
+                        answers |= 1 << index
+                    layer.expect(message)
+            if answers:
+                self.take_some(part, found, answers)
+            self.take_some(part, found, ~answers)
+            start += STAGE
+
+    def take_some(
+        self, part: list[tuple[int, bytes, int, bytes]], found: list[object], which: int
+    ) -> None:
+        """Act on what was read, where the bits of `which` say so."""
+        shedder = self.worker.shedder
+        for index in range(len(part)):
+            if not which >> index & 1:
+                continue
+            listener, sockaddr, received_ns, data = part[index]
+            if shedder.aged_before_ns:
+                shedder.note_age(received_ns)
+            self.take(found[index], data, sockaddr, listener)
+
+    def take(self, found: object, data: bytes, sockaddr: bytes, listener: int) -> None:
+        """Act on what `read` made of one datagram; a mistake of ours costs nobody else."""
+        try:
+            if listener == INTERNAL_LISTENER:
+                self.run_internal_message(data)
+            elif found is UNREAD:
+                self.receive(data, address_from(sockaddr), listener)
+            else:
+                self.act(found, data, address_from(sockaddr), listener)
+        except Exception as error:  # noqa: BLE001 - a datagram must not cost a worker its calls
+            self.apologise(error, data, sockaddr, listener)
+
+    def apologise(self, error: Exception, data: bytes, sockaddr: bytes, listener: int) -> None:
+        """A datagram has found a mistake of ours: whoever sent it gets a 500."""
+        self.survive(error, data[:80].partition(b"\r\n")[0])
+        if listener != INTERNAL_LISTENER:
+            apology = BadMessage("Internal Error", 500)
+            self.answer_without_state(data, apology, address_from(sockaddr), listener)
+
+    def survive(self, error: Exception, message: bytes = b"") -> None:
+        """A mistake of ours that a datagram or a timer has found: say so, and go on."""
+        self.worker.counters.add(INTERNAL_ERRORS, 1)
+        trace = "".join(format_tb(error.__traceback__))[-TRACE_CHARACTERS:]
+        self.worker.log.error("internal error", error=repr(error), message=message, trace=trace)
+
+    def run_internal_message(self, data: bytes) -> None:
+        """What another process of this node wants of this worker."""
+        self.worker.counters.add(INTERNAL_MESSAGES, 1)
+        handler = self.worker.internal_messages.get(data[0]) if data else None
+        if handler is not None:
+            handler(data[1:])
+
+    def receive(self, data: bytes, source: Address, listener: int) -> None:
+        """One datagram from the network."""
+        if not passed_on(self.worker, data, listener):
+            self.act(read(listener, data), data, source, listener)
+
+    def act(self, found: object, data: bytes, source: Address, listener: int) -> None:
+        """A message for the transactions, or what else a datagram may be."""
+        try:
+            if not isinstance(found, Message):
+                self.answer_other(found, data, source, listener)
+                return
+            message = found
+            if message.is_request:
+                self.receive_request(message, source, listener)
+            else:
+                self.receive_response(message, source, listener)
+        except BadMessage as error:
+            self.refuse(data, error, source, listener)
+
+    def answer_other(self, found: object, data: bytes, source: Address, listener: int) -> None:
+        """What no message could be made of, or a keep-alive: STUN is answered.
+
+        CRLF is not, for RFC 5626 §3.5.1 wants no pong over UDP.
+        """
+        if isinstance(found, BadMessage):  # raised again, it would hold itself by its traceback
+            self.refuse(data, found, source, listener)
+        elif isinstance(found, Exception):
+            self.apologise(found, data, source.sockaddr, listener)
+        elif classify(data) == KIND_STUN:
+            self.worker.counters.add(STUN, 1)
+            answer = stun_binding_response(data, source)
+            if answer:
+                self.worker.layer.send(answer, source, listener)
+        else:
+            self.worker.counters.add(KEEPALIVES, 1)
+
+    def refuse(self, data: bytes, error: BadMessage, source: Address, listener: int) -> None:
+        """A message nobody may act on: 4xx to a request where it can be answered at all."""
+        counters = self.worker.counters
+        counters.add(BAD_MSG_HDR, 1)
+        if isinstance(error, BadUri):
+            counters.add(BAD_URIS_RCVD, 1)
+        self.worker.log.debug("malformed message", source=source.hostport, error=error.reason)
+        if self.answer_without_state(data, error, source, listener):
+            counters.add(ERR_REQUESTS, 1)
+        else:
+            counters.add(DROPPED_MALFORMED, 1)
+            if data.startswith(b"SIP/2.0 "):
+                counters.add(ERR_REPLIES, 1)
+
+    def answer_without_state(
+        self, data: bytes, error: BadMessage, source: Address, listener: int
+    ) -> bool:
+        """Answer what may not even be a message; False where nobody can."""
+        answer = refusal(data, error, source)
+        if answer is None:
+            return False
+        counters = self.worker.counters
+        counters.add(SL_SENT_REPLIES, 1)
+        counters.add(SL_SENT_ERR_REPLIES, 1)
+        counters.add(SL_CLASS_REPLIES + error.status // 100, 1)
+        self.worker.layer.send(answer, refusal_address(answer, source), listener)
+        return True
+
+    def receive_request(self, message: Message, source: Address, listener: int) -> None:
+        """A request: of a known transaction, a CANCEL or ACK, or a new one for the policy."""
+        worker = self.worker
+        worker.counters.add(RCV_REQUESTS, 1)
+        found = worker.layer.receive(message, worker.now)
+        if found == ABSORBED:
+            if message.method != "ACK":  # that of a failure, which nobody need see twice
+                worker.counters.add(RETRANSMISSIONS_ABSORBED, 1)
+        elif found == STRAY_ACK:
+            if not ack_passed_on(worker, message, source, listener):
+                send_ack(request_from(worker, message, source, listener), self.renames)
+        elif message.data[message.start] == ord("C") and message.method == "CANCEL":
+            self.cancel(request_from(worker, message, source, listener))
+        elif found == NEW_REQUEST and not (
+            worker.shedder.active and turns_away(worker, message, source, listener)
+        ):
+            request_from(worker, message, source, listener).run(self.policy)
+
+    def receive_response(self, message: Message, source: Address, listener: int) -> None:
+        """A response: to its client transaction, else on its way if it bears our signature."""
+        worker = self.worker
+        worker.counters.add(RCV_REPLIES, 1)
+        found = worker.layer.receive(message, worker.now)
+        if found == STRAY_RESPONSE:
+            send_back(worker, message, source, listener)
+            return
+        worker.counters.add(TM_RECEIVED_REPLIES, 1)
+        if found == SPARE_RESPONSE and worker.tell_nodes is not None:
+            worker.tell_nodes(message.data)
+
+    def cancel(self, request: Request) -> None:
+        """§9.2 and §16.10: answer it and cancel the INVITE, or send it after one we forgot."""
+        worker = self.worker
+        server = worker.layer.invite_of(request.message)
+        if server is None:
+            if not send_on(request, self.renames):
+                request.reply(481)
+            return
+        invite = server.user
+        came = request.message
+        if (
+            isinstance(invite, Request)
+            and not is_of_call(came, invite.message)
+            and not is_of_call(meant(worker, came), invite.message)
+        ):
+            worker.counters.add(DROP_REQUESTS, 1)  # the branch has been guessed
+            return
+        request.reply(200)
+        if isinstance(invite, Request):
+            invite.cancel(reason_lines(request.message), worker.now)
+
+
+def meant(worker: WorkerContext, cancel: Message) -> Message:
+    """A CANCEL as it would be if nothing was hidden."""
+    found = uncovered(worker, cancel)
+    return cancel if found is None else found[0]
+
+
+def is_of_call(cancel: Message, invite: Message) -> bool:
+    """Whether a CANCEL has of its INVITE what only those on its way know (§9.1).
+
+    Not the address: a mobile phone changes it while it calls, and carriers send by several.
+    """
+    return (
+        cancel.call_id == invite.call_id
+        and cancel.from_tag == invite.from_tag
+        and cancel.cseq == invite.cseq
+    )
+
+
+def read(listener: int, data: bytes) -> object:
+    """The message in a datagram, what is wrong with it, or None for what is none."""
+    if listener == INTERNAL_LISTENER or classify(data) != KIND_SIP:
+        return None
+    try:
+        return parse(data)
+    except Exception as error:  # noqa: BLE001 - answered when its turn comes
+        return error

@@ -1,0 +1,81 @@
+"""What a call's record says of a refusal, and of the way that the call went.
+
+Policies do nothing for it. Whatever says no to what a policy asks (`join_profile`, `pipe`, `lookup`
+and so on) leaves its name in `request.refuser`, and the answer takes that along.
+"""
+
+from __future__ import annotations
+
+from proxy.core.branch import Branch
+from proxy.core.relay import Relay
+from proxy.dialog.refusers import (
+    FORBIDDEN_TARGET,
+    GATEWAY,
+    KINDS,
+    MEDIA,
+    NO_ANSWER,
+    NO_PHONE,
+    PHONE,
+    POLICY,
+    SERVER,
+)
+from proxy.errors import BadMessage
+from proxy.limits.counters import BY_NAME
+from proxy.registrar.layout import DENIED
+from proxy.registrar.lookup import Target
+from proxy.sip.uri import parse_uri
+
+OF_NO_PHONE = frozenset({404, 410, 480, 604})  # an empty look-up is a reason for these alone
+LONGEST = 200  # bytes of what came by the network
+COUNTERS = {
+    kind.strip(): BY_NAME["sipherd:refusals_" + kind.decode().strip().replace(" ", "_")]
+    for kind in KINDS
+}
+
+Told = dict[bytes, bytes]  # later fields of a call's record (proxy/dialog/decoded.py)
+
+
+def refusal(
+    relay: Relay, branch: Branch | None, refuser: bytes, status: int, phrase: bytes
+) -> Told:
+    """Of an answer of our own, to a call that had come as far as `branch`; it is counted."""
+    if refuser == NO_PHONE and status not in OF_NO_PHONE:
+        refuser = POLICY
+    told = {} if branch is None else way(relay, branch.target)
+    if not refuser:
+        refuser = POLICY if branch is None else decider(relay, branch)
+    kind = refuser if refuser in COUNTERS else refuser.partition(b" ")[0]
+    relay.worker.counters.add(COUNTERS[kind])
+    return {**told, b"refuser": refuser[:LONGEST], b"phrase": phrase[:LONGEST]}
+
+
+def failure(relay: Relay, branch: Branch) -> Told:
+    """Of the failure of a branch that goes upstream."""
+    phrase = b"" if branch.response is None else branch.response.reason
+    return refusal(relay, branch, decider(relay, branch), branch.status, phrase)
+
+
+def decider(relay: Relay, branch: Branch) -> bytes:
+    """Who has said no on a branch."""
+    target, client = branch.target, branch.client
+    if target.provenance & DENIED:
+        return FORBIDDEN_TARGET
+    if branch.response is None or client is None:
+        return NO_ANSWER if relay.has_media or branch.status != 503 else MEDIA
+    for other, name in relay.brought or ():
+        if other is target:
+            return GATEWAY + name
+    return PHONE if target.methods else SERVER + client.address.hostport
+
+
+def way(relay: Relay, target: Target) -> Told:
+    """The gateways that were tried, that of `target` last, and the number as it was sent there."""
+    told = {}
+    if relay.brought is not None:
+        tried = sorted(relay.brought, key=lambda one: one[0] is target)
+        told[b"gateways"] = b" ".join(name for _, name in tried)
+    try:
+        number = b"" if target.methods else parse_uri(target.uri).user
+    except BadMessage:
+        number = b""
+    return {**told, b"number": number[:LONGEST]} if number else told

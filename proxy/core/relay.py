@@ -1,0 +1,461 @@
+"""What all branches of one forwarded request share, and how each is built (RFC 3261 §16.6)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import cython
+
+from proxy.constants import STREAM_LISTENERS
+from proxy.core.context import WorkerContext
+from proxy.core.header_changes import HeaderChanges
+from proxy.core.next_hop.flows import flow_name
+from proxy.core.next_hop.locate import known_hop, next_hop, spoken_as
+from proxy.core.privacy import IDENTITY, withholds_identity, without_identity
+from proxy.core.signing.flow_token import CALLEE, CALLER, contact_at, flow_token, reach_in
+from proxy.core.signing.name_token import CALLER_AT, NAMES, contact_by, names_in, names_token
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.hidden import Hidden
+from proxy.dialog.nat import caller_reached_at
+from proxy.errors import BadMessage
+from proxy.features.topology_hiding.outgoing import build_hidden
+from proxy.limits import bounds
+from proxy.registrar.lookup import Target
+from proxy.sip.address import Address, address_reached
+from proxy.sip.draft import Draft
+from proxy.sip.header_ids import CONTACT, FROM, MAX_BREADTH, ROUTE, TO
+from proxy.sip.headers import contact_uri, parse_name_addr, split_commas
+from proxy.sip.message import Message
+from proxy.sip.patching import forwarded_request, top_via_fixed
+from proxy.sip.uri import Uri, parse_uri
+
+if not cython.compiled:
+    from proxy.sip.grammar import holds
+    from proxy.sip.usual_request_pure import sent_on
+
+DEFAULT_MAX_FORWARDS = 70
+LITERALS = 65_536
+DEFAULT_BREADTH = bounds.MAX_BREADTH
+REMEMBERED_BYTES = bounds.REMEMBERED_BYTES
+NO_ORIGINALS: dict[int, bytes] = {}
+NO_ROUTES: list[bytes] = []
+NOBODY = b'"Anonymous" <sip:anonymous@anonymous.invalid>'  # RFC 3323 §4.1.1.3
+REFRESHING = ("INVITE", "UPDATE", "NOTIFY", "REFER", "SUBSCRIBE")  # RFC 3261 §12.2, RFC 6665
+FULL_BREADTH = b"Max-Breadth: %d\r\n" % DEFAULT_BREADTH
+_draft = Draft()
+
+
+@cython.freelist(64)
+@cython.cclass
+class Relay:
+    """One request to be forwarded; `build` makes the datagram of a branch.
+
+    `drop_routes` leading Route values are ours and go, and with `drop_last` the last one, which
+    a strict router meant as the Request-URI; `changes` are what the policy wants otherwise in the
+    headers, `originals` the From and To that it has changed, as they came.
+    """
+
+    def begin(
+        self, worker: WorkerContext, message: Message, source: Address, listener: int
+    ) -> None:
+        """What there is before anything is decided; arguments of `__init__` would cost more."""
+        self.worker = worker
+        self.message = message
+        self.source = source
+        self.listener = listener
+        self.invite = message.data[message.start] == ord("I") and message.method == "INVITE"
+        self.request_uri = message.request_uri
+        self.top_via = b""
+        self.origin = b""  # the host it came from, and by which connection, once a branch is made
+        self.drop_routes = 0
+        self.drop_last = False
+        self.record_route = False
+        self.changes: HeaderChanges | None = None
+        self.originals: dict[int, bytes] = NO_ORIGINALS
+        self.leave_by = -1  # the listener on the other side, if the Route says it (RFC 5658)
+        self.loop = -1
+        self.left: list[bytes] | None = None
+        self.did = b""  # of the dialog this request belongs to, or is to set up
+        self.dialog: Dialog | None = None  # that one, if the call is tracked
+        self.number = 0  # the CSeq it came with, if it goes on with another
+        self.tokens = b""  # what our Route says of where the two sides are (flow_token.py)
+        self.from_caller = True  # whose Route that was
+        self.caller_token: bytes | None = None
+        self.brought: list[tuple[Target, bytes]] | None = None  # to gateways, with their names
+        self.has_media = True  # unless no engine has taken the call
+        self.account = b""  # user@domain of who calls, once a password has shown it
+        self.party_tokens = b""  # for the Record-Route of the next branch (toll_fraud/guard.py)
+        self.referred_uri = b""  # the 3xx Contact or Refer-To that the policy is routing
+        self.path = b""  # for another registrar: where this phone is reached (path.py)
+        self.hides_path = False  # in the answer
+        self.hiding: Hidden | None = None  # what neither side is to see of the other
+
+    def fix_via(self) -> bytes:
+        """The request's own top Via with received and rport filled in (§18.2.1, RFC 3581)."""
+        if not self.top_via:
+            self.top_via = top_via_fixed(self.message, self.source)
+        return self.top_via
+
+    def amended(self) -> HeaderChanges:
+        """The changes of the headers, made when the first is wanted."""
+        if self.changes is None:
+            self.changes = HeaderChanges(self.message)
+        return self.changes
+
+    def rename(self, header: int, value: bytes) -> None:
+        """Another From or To; `reply.py` sees to it that the caller gets back its own."""
+        index = self.message.first_of(header)
+        if not self.originals:
+            self.originals = {}
+        self.originals[header] = self.message.value(index)
+        self.caller_token = None  # which carries the names
+        self.amended().edit(index, value)
+
+    def redirect(self, uri: bytes) -> None:
+        """Another Request-URI; branches stay those of the request as it came (R4)."""
+        self.sign()
+        self.request_uri = uri
+
+    def take_whole_route(self, did: bytes, tokens: bytes) -> None:
+        """The Route is a single one, our own for this dialog."""
+        self.drop_routes = 1
+        self.leave_by = self.listener
+        self.left = NO_ROUTES
+        self.did = did
+        self.tokens = tokens
+
+    def other_side(self, contact: bytes) -> bytes:
+        """Where the other side of a call is, if not at this Contact of its."""
+        side = CALLEE if self.from_caller else CALLER
+        return reach_in(self.worker.signer, self.tokens, side, self.message.call_id, contact)
+
+    def tell_new_address(self) -> None:
+        """Another Contact for a side that is no longer where our Route has said it was."""
+        message = self.message
+        index = message.first_of(CONTACT)
+        if index < 0 or message.method not in REFRESHING:
+            return
+        reach = caller_reached_at(message, self.source)
+        if not reach or (self.changes is not None and self.changes.given(CONTACT)):
+            return
+        contact = contact_uri(message.value(index))
+        side = CALLER if self.from_caller else CALLEE
+        if reach_in(self.worker.signer, self.tokens, side, message.call_id, contact) != reach:
+            self.amended().edit(index, contact_at(contact, reach))
+
+    def routes(self) -> list[bytes]:
+        """The Route values that are left for those behind us."""
+        if self.left is None:
+            self.left = NO_ROUTES
+            if self.message.has(ROUTE):
+                values = self.message.values(ROUTE)
+                if self.drop_last:
+                    values.pop()
+                self.left = values[self.drop_routes :]
+        return self.left
+
+    def sign(self) -> int:
+        """The loop part of every branch of this request (RFC 5393 §4.2)."""
+        if self.loop < 0:
+            routes = self.routes()
+            joined = b",".join(routes) if routes else b""
+            self.loop = self.worker.signer.loop_hash(self.message, self.request_uri, joined)
+        return self.loop
+
+    def unsupported(self) -> bytes:
+        """What Proxy-Require wants of us (§16.3 step 5) that neither we nor the policy can do.
+
+        A policy takes the header away, or what it supports out of it. Privacy (RFC 3323) we know.
+        """
+        lines = self.amended().final(b"Proxy-Require")
+        wanted = [option for line in lines for option in split_commas(line)]
+        return b", ".join(option for option in wanted if option.lower() != b"privacy")
+
+    def find(self, target: Target, asking: Any) -> Address | None:
+        """The address of a target; None where the DNS is asked for it, and tells `asking.located`.
+
+        BadMessage and LocateError say that nothing leads there.
+        """
+        address = self.known_address(target)
+        if address is None:
+            hop = next_hop(self.next_hop(target), self.worker.identity.transports)
+            address = known_hop(hop)
+            if address is None:
+                self.worker.resolve(hop.host, hop.port, hop.transport, asking.located)
+            else:
+                self.remember(target, address)
+        return address
+
+    def known_address(self, target: Target) -> Address | None:
+        """The address of a target seen before that says it literally: the usual case, quickly."""
+        if len(target.path) > 0 or len(target.next_hop) > 0 or len(self.routes()) > 0:
+            return None
+        found = self.worker.literals.get(target.received if target.received else self.named(target))
+        if found is None and target.received:
+            found = address_reached(target.received)
+            if found is not None:
+                self.remember(target, found)
+        return found
+
+    def remember(self, target: Target, address: Address) -> None:
+        """For `known_address`; bounded by forgetting everything now and then."""
+        text = target.received or self.named(target)
+        if target.next_hop:
+            return
+        if not target.path and not self.routes() and len(text) <= REMEMBERED_BYTES:
+            if len(self.worker.literals) >= LITERALS:
+                self.worker.literals.clear()
+            self.worker.literals[text] = address
+
+    def named(self, target: Target) -> bytes:
+        """The URI of a target, for `remember`: on a side that speaks by a stream it means that."""
+        if self.leave_by < STREAM_LISTENERS:
+            return target.uri
+        return b"%d %b" % (self.leave_by, target.uri)
+
+    def next_hop(self, target: Target) -> Uri:
+        """Where a branch goes (§16.6-7).
+
+        What the policy says, Path, remaining Route, received address, or the target. Within a call
+        the recorded route says how, where these do not.
+        """
+        if target.next_hop:
+            return parse_uri(target.next_hop)
+        if target.path:
+            return parse_uri(parse_name_addr(split_commas(target.path)[0]).uri)
+        routes = self.routes()
+        if routes:
+            found = parse_uri(parse_name_addr(routes[0]).uri)
+        elif target.received:
+            return parse_uri(b"sip:" + target.received)
+        else:
+            found = parse_uri(target.uri)
+        return spoken_as(found, self.worker.identity.way_of(self.leave_by))
+
+    def way_out(self, target: Target, address: Address) -> int:
+        """The listener to send by; -1 if none fits.
+
+        Where the target registered, or the policy wants it to leave, or the call has left before;
+        else the one that leads there.
+        """
+        identity = self.worker.identity
+        chosen = self.leave_by
+        if target.socket:
+            chosen = identity.sockets.get(target.socket, chosen)
+        return identity.listener_by(address, chosen, self.listener)
+
+    def branch(self, target: Target, attempt: int) -> bytes:
+        """The branch parameter towards a target; each address tried has its own."""
+        signer, source = self.worker.signer, self.source
+        if not self.origin:
+            self.origin = source.host + flow_name(source) if source.flow else source.host
+        aim = signer.aim_hash(target.uri, target.received, target.path, attempt)
+        return signer.branch(self.message, self.origin, self.sign(), aim)
+
+    def build(self, target: Target, branch: bytes, listener: int, breadth: int) -> bytes:
+        """The datagram of one branch, leaving by `listener`; `breadth` 0 says nothing of it."""
+        if self.hiding is not None:
+            return build_hidden(self, target, branch, listener, breadth)
+        message = self.message
+        identity = self.worker.identity
+        changes = self.changes
+        own_lines = target.headers
+        if target.methods and withholds_identity(message, changes):  # a phone: nobody trusts it
+            changes = self.amended().without(IDENTITY)
+            own_lines = without_identity(own_lines)
+        insert = _draft
+        insert.begin()
+        if changes is not None:
+            insert.add(changes.insert())
+        if own_lines:
+            insert.add(own_lines)
+        if self.record_route:
+            self.add_record_routes(insert, listener, target)
+        if self.path:
+            self.add_path(insert, listener, target)
+        request_uri = target.uri
+        drop = self.drop_routes
+        edits: tuple[tuple[int, bytes | None], ...] = () if changes is None else changes.edits
+        if target.path:
+            insert.add(b"Route: " + target.path + b"\r\n")
+        elif len(self.routes()) > 0 or self.drop_last:
+            routes = list(self.routes())
+            strict = len(routes) > 0 and not is_loose(routes[0])
+            if strict or self.drop_last:
+                if strict:
+                    # §16.6 step 6: a strict router wants itself in the Request-URI
+                    routes.append(b"<" + request_uri + b">")
+                    request_uri = parse_name_addr(routes.pop(0)).uri
+                if routes:
+                    insert.add(b"Route: " + b", ".join(routes) + b"\r\n")
+                drop = len(message.values(ROUTE))
+        if breadth and (breadth < DEFAULT_BREADTH or self.invite or message.has(MAX_BREADTH)):
+            edits = self.limit_breadth(edits, insert, breadth)
+        hops = message.max_forwards - 1 if message.max_forwards >= 0 else DEFAULT_MAX_FORWARDS
+        if self.source.flow:
+            branch += b";i=" + flow_name(self.source)
+        via, top_via, lines = identity.vias[listener], self.top_via, insert.take()
+        if target.our_name:
+            via = identity.via_by(listener, target.our_name)
+            if self.names_us(target):
+                place = identity.named(listener, target.our_name)
+                contact = contact_by(message.header(CONTACT) or b"", place)
+                edits = (*edits, (message.first_of(CONTACT), contact))
+        if not edits:
+            usual = sent_on(message, request_uri, via, top_via, hops, drop, lines, branch)
+            if usual is not None:
+                return usual
+        return forwarded_request(
+            message, request_uri, via, top_via, hops, drop, lines, edits, branch
+        )
+
+    def limit_breadth(
+        self, edits: tuple[tuple[int, bytes | None], ...], insert: Draft, breadth: int
+    ) -> tuple[tuple[int, bytes | None], ...]:
+        """Say how many parallel branches those behind us may still open (RFC 5393 §5.3.3)."""
+        index = self.message.first_of(MAX_BREADTH)
+        if index >= 0:
+            return (*edits, (index, b"%d" % breadth))
+        insert.add(FULL_BREADTH if breadth == DEFAULT_BREADTH else b"Max-Breadth: %d\r\n" % breadth)
+        return edits
+
+    def breadth(self) -> int:
+        """The parallel branches this request may still open."""
+        value = self.message.header(MAX_BREADTH)
+        if value is None:
+            return DEFAULT_BREADTH
+        if not value.isdigit() or len(value) > 5:
+            raise BadMessage("Max-Breadth is not a number")
+        return min(int(value), DEFAULT_BREADTH)
+
+    def add_record_routes(self, insert: Draft, listener: int, target: Target) -> None:
+        """Our Record-Route; two when the other side knows us by another address (RFC 5658)."""
+        message = self.message
+        cookie = self.worker.signer.route_cookie(message.call_id, message.from_tag, self.did)
+        tokens = self.flow_tokens(target)
+        insert.add(b"Record-Route: ")
+        identity = self.worker.identity
+        called = self.called_by() if identity.names else b""
+        route = identity.route_by(listener, target.our_name)
+        if listener != self.listener or target.our_name != called:
+            self.add_own_route(insert, route, b";r2=on", tokens, cookie)
+            insert.add(b", ")
+            route = identity.route_by(self.listener, called)
+            self.add_own_route(insert, route, b";r2=on", b"", cookie)
+        else:
+            self.add_own_route(insert, route, b"", tokens, cookie)
+        insert.add(b"\r\n")
+
+    def add_path(self, insert: Draft, listener: int, target: Target) -> None:
+        """Our Path; two when the phone knows us by another address."""
+        insert.add(b"Path: " + self.worker.identity.route_by(listener, target.our_name))
+        insert.add(self.path)
+        if listener != self.listener:
+            insert.add(b">, " + self.worker.identity.routes[self.listener])
+        insert.add(b">\r\n")
+
+    def called_by(self) -> bytes:
+        """The name by which the sender knows us, if it is a gateway that does."""
+        worker = self.worker
+        uri = parse_uri(self.message.request_uri)
+        name: bytes = worker.identity.names.get((uri.host, uri.port), b"") if uri.port else b""
+        if not name and worker.gateways is not None:
+            listener: Address = worker.identity.listeners[self.listener]
+            gateway = worker.gateways.sources.find(self.source, listener.hostport)
+            name = b"" if gateway is None else gateway.our_name
+        return name
+
+    def names_us(self, target: Target) -> bool:
+        """Whether Contact has our name for this target, and our Route brings the caller's back."""
+        message = self.message
+        contact = message.header(CONTACT)
+        if contact is None or (self.changes is not None and self.changes.given(CONTACT)):
+            return False
+        if not message.to_tag:
+            return self.record_route
+        known = names_in(self.worker.signer, message.call_id, self.tokens, CALLER_AT)
+        return self.from_caller and known == [contact_uri(contact)]
+
+    def find_caller(self) -> None:
+        """The caller's own Contact for the one that a gateway has got instead."""
+        uri = parse_uri(self.request_uri)
+        if (uri.host, uri.port) in self.worker.identity.names:
+            signer, call_id = self.worker.signer, self.message.call_id
+            for contact in names_in(signer, call_id, self.tokens, CALLER_AT):
+                self.request_uri = contact
+
+    def flow_tokens(self, target: Target) -> bytes:
+        """Where caller and callee are reached, as far as their Contacts do not lead there.
+
+        And what the policy has made of their names.
+        """
+        signer = self.worker.signer
+        call_id = self.message.call_id
+        if self.caller_token is None:
+            self.caller_token = b""
+            if self.originals:
+                self.caller_token = names_token(signer, call_id, self.names())
+            reach = caller_reached_at(self.message, self.source)
+            if reach:
+                contact = contact_uri(self.message.header(CONTACT) or b"")
+                self.caller_token += flow_token(signer, CALLER, call_id, contact, reach)
+        tokens = self.caller_token
+        if self.party_tokens:
+            tokens += self.party_tokens
+        if target.received and not target.path:
+            tokens += flow_token(signer, CALLEE, call_id, target.uri, target.received)
+        if target.our_name and self.names_us(target):
+            contact = contact_uri(self.message.header(CONTACT) or b"")
+            tokens += names_token(signer, call_id, [contact], CALLER_AT)
+        return tokens
+
+    def names(self) -> list[bytes]:
+        """From and To as they came, and as they go on; empty where that is the same."""
+        found = [b"", b"", b"", b""]
+        for at, header in ((0, FROM), (2, TO)):
+            if header in self.originals and self.changes is not None:
+                found[at] = b"<" + parse_name_addr(self.originals[header]).uri + b">"
+                given = parse_name_addr(self.changes.given(header))
+                found[at + 1] = given.raw[: len(given.raw) - len(given.params) - bool(given.params)]
+        return found
+
+    def show_names(self) -> None:
+        """Within a dialog: each side goes on with the names that it has seen before."""
+        if not holds(self.tokens, NAMES):
+            return
+        message = self.message
+        names = names_in(self.worker.signer, message.call_id, self.tokens)
+        if len(names) != 4:
+            return
+        caller, shown_caller, callee, shown_callee = names
+        if self.from_caller:
+            wanted = ((FROM, message.from_addr, shown_caller), (TO, message.to_addr, shown_callee))
+        else:
+            wanted = ((FROM, message.from_addr, callee), (TO, message.to_addr, caller))
+        for header, address, name in wanted:
+            if name:
+                self.rename(header, name + (b";" + address.params if address.params else b""))
+
+    def hide_caller(self) -> None:
+        """Nobody's name and address in From, with the caller's tag."""
+        params = self.message.from_addr.params
+        self.rename(FROM, NOBODY + (b";" + params if params else b""))
+
+    def add_own_route(
+        self, insert: Draft, route: bytes, double: bytes, tokens: bytes, cookie: bytes
+    ) -> None:
+        """What names one of our listeners, for this dialog and no other."""
+        insert.add(route)
+        insert.add(double)
+        if self.did:
+            insert.add(b";did=")
+            insert.add(self.did)
+        insert.add(tokens)
+        insert.add(b";k=")
+        insert.add(cookie)
+        insert.add(b">")
+
+
+def is_loose(route: bytes) -> bool:
+    """Whether a Route value names a loose router (§19.1.1)."""
+    return parse_uri(parse_name_addr(route).uri).lr

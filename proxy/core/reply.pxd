@@ -1,0 +1,32 @@
+cimport cython
+from proxy.registrar.lookup cimport Target
+from proxy.core.header_changes cimport HeaderChanges, contact_given
+from proxy.core.local_names cimport Identity
+from proxy.core.relay cimport Relay
+from proxy.sip.message cimport Message
+from proxy.sip.patching cimport forwarded_response
+
+cdef int FROM, REQUIRE, TO
+
+@cython.final
+cdef class Reply:
+    cdef readonly Message message, sent
+    cdef readonly Target target
+    cdef readonly HeaderChanges changes
+    cdef readonly bint dropped
+    cpdef add_header(self, object name, object value)
+    cpdef int remove_header(self, object name) except -1
+    cpdef replace_header(self, object name, object value)
+    @cython.locals(needed=list)
+    cpdef drop(self)
+
+@cython.final
+cdef class ReplyRewriter:
+    cdef readonly Relay relay
+    cdef readonly Identity identity
+    cdef readonly object show
+    cdef readonly bytes contact
+    @cython.locals(reply=Reply, changes=HeaderChanges)
+    cpdef bytes revised(self, Message message, Target target, bytes lines, tuple edits)
+    @cython.locals(message=Message, originals=dict, to=bytes)
+    cpdef restore(self, Reply reply)

@@ -1,0 +1,114 @@
+cimport cython
+from proxy.constants cimport reason_phrase
+from proxy.dialog.dialog cimport Dialog
+from proxy.registrar.lookup cimport Target
+from proxy.core.targets cimport target_within
+from proxy.features.dialog_tracking.call_tracker cimport CallTracker
+from proxy.core.pending cimport Pending
+from proxy.core.privacy cimport may_withhold
+from proxy.core.relay cimport Relay
+from proxy.core.reply cimport ReplyRewriter
+from proxy.core.fork cimport Fork
+from proxy.core.branch cimport Branch
+from proxy.core.route cimport is_shown, prepare_routes
+from proxy.core.runner cimport Server
+from proxy.core.loop_detection cimport has_looped
+from proxy.core.context cimport WorkerContext
+from proxy.shm.packed cimport get_u32
+from proxy.sip.address cimport Address, address_of
+from proxy.sip.message cimport Message
+from proxy.sip.patching cimport is_sent_by, response
+from proxy.sip.scanner cimport stands_alone
+from proxy.sip.uri cimport Uri
+from proxy.transaction.layer cimport Transaction, TransactionLayer
+
+cdef int AT_FLAGS, LOOKS, MEDIA
+cdef int LOOPS_DETECTED, PROXY_REQUIRE, REPLACES, RELAYED_HEADER_LINES, ROUTE, SIP_PORT
+cdef int SL_1XX_REPLIES, SL_SENT_REPLIES, TM_UAS_TRANSACTIONS, TOO_MANY_HOPS
+cdef int TRANSACTIONS_REFUSED, TRYING
+cdef bytes CAPABILITIES, FAULT, NOTHING, OVERLOAD, REQUEST
+
+@cython.locals(target=Target)
+cdef Target usual_target(Relay relay, bint own_route)
+
+cdef bint is_refer(Message request) except -1
+
+@cython.final
+cdef class Outcome(Pending):
+    cdef public int status
+    cdef public Message response
+    cdef public Fork context
+    cdef public double timeout
+    cdef public bytes kept
+    cdef begin(self)
+    @cython.locals(context=Fork)
+    cpdef end(self, int status)
+
+cdef class ServerRequest(Server):
+    cdef readonly Message message
+    cdef readonly Address source
+    cdef readonly int listener
+    cdef readonly Relay relaying
+    cdef readonly str method
+    cdef readonly object policy
+    cdef public Transaction server
+    cdef public Fork context
+    cdef public int answered
+    cdef public bint dropped
+    cdef readonly bint elsewhere
+    cdef public bint cancelled
+    cdef public bint waiting
+    cdef public bint own_route, from_home
+    cdef readonly object last_hop, in_dialog  # objects, for slots.pyx
+    cdef public Outcome outcome
+    cdef public int tried
+    cdef public int unplaced
+    cdef public bytes refuser
+    cdef public object forwarder
+    cdef public list been
+    cdef Uri _uri
+    cdef dict _values
+    cdef object _description
+    cdef begin(self, WorkerContext worker, Message message, Address source, int listener)
+    cpdef redirect(self, bytes uri)
+    cpdef prepare(self)
+    cpdef bint uncover(self) except *
+    cpdef bint passes(self) except *
+    @cython.locals(message=Message)
+    cpdef bint may_be_relayed(self) except *
+    @cython.locals(worker=WorkerContext, layer=TransactionLayer)
+    cpdef bint hold(self) except *
+    @cython.locals(worker=WorkerContext, relay=Relay, calls=CallTracker, context=Fork)
+    cdef bint fork(self) except *
+    @cython.locals(port=int)
+    cpdef bint handed_over(self) except *
+    @cython.locals(context=Fork, branch=Branch)
+    cdef bint is_here_alone(self) except *
+    cpdef Address reply_address(self)
+    @cython.locals(worker=WorkerContext, tag=bytes, via=bytes, source=Address, datagram=bytes)
+    cpdef answer(self, int status, bytes reason, bytes headers, bytes body)
+    cdef explain(self, int status, bytes reason)
+    cdef pass_on(self, Fork context)
+    cpdef refuse(self, int status, bytes headers=*)
+    cdef turn_away(self, int status)
+    @cython.locals(status=int)
+    cdef bint is_admitted(self, CallTracker calls) except *
+    @cython.locals(context=Fork, dialog=Dialog)
+    cpdef cancel(self, bytes reason, double now)
+    @cython.locals(message=Message)
+    cpdef run(self, object policy)
+    cpdef bint may_await(self, Pending pending) except *
+    cdef bint can_wait(self) except *
+    cdef refused(self, object error)
+    @cython.locals(calls=CallTracker)
+    cpdef fail(self, int status, str reason, bytes headers=*)
+    cpdef mistaken(self, object error)
+    cpdef dict concerned(self)
+    @cython.locals(outcome=Outcome, context=Fork, now=double)
+    cdef Outcome forward(self, list targets, object timeout, object silence, bint ring_on=*)
+    @cython.locals(context=Fork, relay=Relay, calls=CallTracker)
+    cdef bint go_on(self) except *
+    @cython.locals(worker=WorkerContext, relay=Relay)
+    cpdef ReplyRewriter reply_rewriter(self)
+    @cython.locals(context=Fork, calls=CallTracker)
+    cpdef ended(self)

@@ -1,0 +1,695 @@
+"""What the core knows of a request and does with it: the server side (RFC 3261 §16.3, §18.2).
+
+`Request` (proxy/api/request.py) adds what a policy may ask and do, and no state.
+`proxy/core/runner.py` runs the policy. Whatever ends without an answer is given one here. A
+server transaction is made when state has to be kept.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import cython
+
+from proxy.constants import CAPABILITIES, SIP_PORT, reason_phrase
+from proxy.core import history
+from proxy.core.branch import CHALLENGES
+from proxy.core.context import WorkerContext
+from proxy.core.fork import Fork
+from proxy.core.loop_detection import has_looped
+from proxy.core.next_hop.locate import known_hop, next_hop
+from proxy.core.next_hop.route_names import after_names
+from proxy.core.pending import Pending, rounded
+from proxy.core.privacy import IDENTITY, is_trusted, may_withhold, withholds_identity
+from proxy.core.reject_reasons import refusal
+from proxy.core.relay import Relay
+from proxy.core.reply import Reply, ReplyRewriter
+from proxy.core.route import is_shown, prepare_routes
+from proxy.core.runner import Server
+from proxy.core.targets import target_within
+from proxy.dialog.layout import AT_FLAGS, MEDIA
+from proxy.dialog.refusers import FAULT, OVERLOAD, REQUEST
+from proxy.errors import BadMessage, BadUri, Dispatched, LocateError, Refused
+from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.gateways.trunk_auth import logs_in, set_aside
+from proxy.features.home_nodes.forwarding import deliver
+from proxy.features.media.anchored_fork import fork_for
+from proxy.features.path.edge_proxy import remember
+from proxy.features.stored_requests.request_store import key_of
+from proxy.features.toll_fraud.destinations import mark_referred
+from proxy.features.toll_fraud.refer import identify_sender, screen_refer
+from proxy.features.topology_hiding.requests import uncovered
+from proxy.features.topology_hiding.responses import answer_shown
+from proxy.limits import bounds
+from proxy.limits import counters as ids
+from proxy.limits.counters import (
+    LOOPS_DETECTED,
+    SL_1XX_REPLIES,
+    SL_SENT_REPLIES,
+    TM_UAS_TRANSACTIONS,
+    TOO_MANY_HOPS,
+    TRANSACTIONS_REFUSED,
+)
+from proxy.registrar.layout import UNROUTED
+from proxy.registrar.lookup import Target
+from proxy.sip.address import Address, address_of
+from proxy.sip.header_ids import PROXY_REQUIRE, REPLACES, ROUTE
+from proxy.sip.message import Message
+from proxy.sip.patching import is_sent_by, response
+from proxy.sip.scanner import stands_alone
+from proxy.sip.uri import Uri
+from proxy.transaction.layer import Transaction
+
+if TYPE_CHECKING:
+    from proxy.features.auth.authentication import User
+    from proxy.sip.description import Description
+
+NOTHING = b""
+TRYING = 0
+TIME_OUT = 0  # timers of an Outcome
+KEEPING = 1
+KEPT_AFTER = 1.0  # seconds: who answers sooner costs nothing
+LOOKS = 15  # at whether it has gone on: after three seconds others may think that we are down
+RELAYED_HEADER_LINES = bounds.HEADER_LINES - 16  # the rest is for what we and the policy add
+
+if not cython.compiled:
+    from proxy.shm.words import get_u32
+
+
+class Outcome(Pending):
+    """How a relay ended; await it. `status` 0 means: not yet.
+
+    `response` is the best failure as it came, None when nobody said anything.
+    """
+
+    def __init__(self) -> None:
+        self.begin()
+
+    def begin(self) -> None:
+        """What there is at first, for whoever makes many."""
+        self.promise()
+        self.status = 0
+        self.under_way = True
+        self.response: Message | None = None
+        self.context: Fork | None = None  # of a relay that may take only so long
+        self.timeout = 0.0
+        self.kept = NOTHING  # the key of its request, where the next worker finds it
+
+    def outcome(self) -> Outcome:
+        """What `await` gives: itself."""
+        return self
+
+    def end(self, status: int) -> None:
+        """The relay is over."""
+        context = self.context
+        if self.kept and context is not None and context.worker.kept is not None:
+            context.worker.kept.remove(self.kept)
+        self.status = status
+        self.context = None
+        self.finish(None)
+
+    def bound(self, context: Fork, timeout: float, now: float) -> None:
+        """Let the relay take only so long."""
+        self.context = context
+        self.timeout = rounded(timeout)
+        timers = context.worker.layer.timers
+        timers.start(now, self.timeout, self, TIME_OUT)
+        if context.invite and not context.within:
+            timers.start(now, KEPT_AFTER, self, KEEPING)
+
+    def fire(self, timer: int, now: float) -> None:
+        """The relay has taken as long as it may, or so long that it ought to outlive the worker."""
+        context = self.context
+        if context is not None and timer == KEEPING:
+            self.keep(context)
+        elif context is not None:
+            context.time_out(now)
+
+    def keep(self, context: Fork) -> None:
+        """Let the policy go on in another worker if this one dies (R20)."""
+        worker, relay = context.worker, context.relay
+        if self.waiter is not None and worker.kept is not None:
+            key = key_of(relay.message)
+            if worker.kept.keep(key, relay, worker.wall + int(self.timeout)):
+                self.kept = key
+
+
+def usual_target(relay: Relay, own_route: bool) -> Target:
+    """Along the Route, or to the Request-URI; within a call strangers learn no withheld name."""
+    target = target_within(relay)
+    if relay.referred_uri:
+        mark_referred(relay, target)
+    elif not own_route and len(relay.message.to_tag) > 0:
+        target.provenance = UNROUTED
+    if may_withhold(relay.message) and len(relay.message.to_tag) > 0:
+        withhold(relay, target)
+    return target
+
+
+def is_refer(request: Message) -> bool:
+    """Return True for a REFER; the first letter rules out most requests cheaply."""
+    return request.data[request.start] == ord("R") and request.method == "REFER"
+
+
+class ServerRequest(Server):
+    """One new request, its policy at work, and what has been done about it so far."""
+
+    def __init__(
+        self, worker: WorkerContext, message: Message, source: Address, listener: int
+    ) -> None:
+        self.begin(worker, message, source, listener)
+
+    def begin(
+        self, worker: WorkerContext, message: Message, source: Address, listener: int
+    ) -> None:
+        """What there is at first, for whoever makes many."""
+        self.serve(worker)
+        self.message = message
+        self.source = source
+        self.listener = listener
+        self.relaying = Relay.__new__(Relay)
+        self.relaying.begin(worker, message, source, listener)
+        self.method = message.method
+        self.policy: Callable[[Any], Coroutine[Any, Any, None]] | None = None
+        self.server: Transaction | None = None
+        self.context: Fork | None = None
+        self.answered = 0  # the final status that went upstream
+        self.dropped = False
+        self.elsewhere = False  # another worker has it
+        self.cancelled = False
+        self.waiting = False  # for the database; the answer will come without the policy
+        self.own_route = False
+        self.from_home = False  # another node of ours has decided about it (homes.py)
+        # what policies ask of every request; slots.pyx makes these quick to read
+        self.last_hop = message.max_forwards == 0
+        self.in_dialog = len(message.to_tag) > 0
+        self.outcome: Outcome | None = None
+        self.tried = 0  # branches of relays before the last one
+        self.unplaced = 0  # what to answer if the policy finds no other way: no gateway took it
+        self.refuser = NOTHING  # what has said no last to the policy (reasons.py)
+        self.forwarder: User | None = None  # whose phone has sent it elsewhere: he calls now
+        self.been: list[bytes] | None = None  # the users whom it has been for until then
+        # what the policy has asked for, once it has
+        self._uri: Uri | None = None
+        self._values: dict[Any, Any] | None = None
+        self._description: Description | None = None
+
+    # -- the policy at work ---------------------------------------------------------------------
+
+    def run(self, policy: Callable[[Any], Coroutine[Any, Any, None]]) -> None:
+        """Give the request to the policy."""
+        self.policy = policy
+        message = self.message
+        if (
+            message.has(ROUTE)
+            or self.in_dialog
+            or message.has(REPLACES)
+            or is_shown(message.request_uri)
+        ):
+            self.prepare()
+            if self.in_dialog and is_refer(message):
+                policy = partial(identify_sender, policy)
+            if not self.own_route and len(self.relaying.routes()) > 0:
+                policy = partial(after_names, policy)
+            if self.from_home:
+                policy = deliver
+        remote = self.worker.remote
+        if remote is None or not remote.fetch(self, policy):
+            self.start(policy)
+
+    def may_await(self, pending: Pending) -> bool:
+        """Whether what the policy awaits will come, and to nobody else."""
+        if isinstance(pending, Outcome) and pending is not self.outcome:
+            return False
+        return pending.under_way and pending.waiter is None
+
+    def can_wait(self) -> bool:
+        """Whether repetitions end here meanwhile; else it is refused or handed over."""
+        return self.server is not None or self.answered > 0 or self.dropped or self.hold()
+
+    def refused(self, error: BadMessage) -> None:
+        """The policy has met with what is no SIP, or with a bound: the caller hears of it."""
+        if isinstance(error, BadUri):
+            self.worker.counters.add(ids.BAD_URIS_RCVD, 1)
+        headers = error.headers if isinstance(error, Refused) else b""
+        self.fail(error.status, error.reason, headers)
+
+    def fail(self, status: int, reason: str, headers: bytes = b"") -> None:
+        """Answer for a policy that could not."""
+        self.refuser = FAULT if not reason else OVERLOAD if status == 503 else REQUEST
+        self.answer(status, reason.encode() or reason_phrase(status), headers, b"")
+        calls = self.worker.calls
+        if self.context is not None:
+            self.end_fork(self.context, status)
+        elif calls is not None:
+            calls.refused(self.relaying, status)
+
+    def mistaken(self, error: BaseException) -> None:
+        """The policy itself is at fault, whatever else it has forgotten: 500, and a log line."""
+        Server.mistaken(self, error)
+        self.fail(500, "")
+
+    def cause(self) -> bytes:
+        """This very request, however often it is repeated."""
+        message = self.message
+        return b"%b %b %d" % (message.call_id, message.from_tag, message.cseq)
+
+    def concerned(self) -> dict[str, object]:
+        """Which call a line of the log is about."""
+        return {"call_id": self.message.call_id, "method": self.method}
+
+    # -- before it goes on ----------------------------------------------------------------------
+
+    def redirect(self, uri: bytes) -> None:
+        """Another Request-URI, for the policy as well."""
+        self.relaying.redirect(uri)
+        self._uri = None
+
+    def prepare(self) -> None:
+        """§16.4: take our own entries off the Route."""
+        relay = self.relaying
+        self.own_route = prepare_routes(relay)
+        if not self.own_route and self.uncover():
+            self.own_route = prepare_routes(relay)
+        if self.own_route:
+            if relay.tokens:
+                relay.show_names()
+            # It may be the first that its receiver hears of a subscription (RFC 6665 §4.3).
+            if self.method == "NOTIFY" and not relay.did:
+                relay.record_route = True
+        homes = self.worker.homes
+        if homes is not None and not self.own_route:
+            self.from_home = homes.vouches_for(self.message)
+
+    def uncover(self) -> bool:
+        """Whether this came to a Contact that we have shown for another; then it is for that."""
+        found = uncovered(self.worker, self.message)
+        if found is None:
+            return False
+        self.message, hidden = found
+        relay = self.relaying
+        # An INVITE of our own has its Via and its record by now (joints/accepting.py).
+        kept = relay.top_via, relay.origin, relay.record_route, relay.did, relay.dialog
+        if hidden is None:
+            hidden = relay.hiding
+        relay.begin(self.worker, self.message, self.source, self.listener)
+        relay.top_via, relay.origin, relay.record_route, relay.did, relay.dialog = kept
+        relay.hiding = hidden
+        return True
+
+    def passes(self) -> bool:
+        """Whether Max-Forwards lets the request go on; nothing is answered."""
+        return self.message.max_forwards != 0 and not has_looped(self.relaying, self.source)
+
+    def may_be_relayed(self) -> bool:
+        """§16.3: Max-Forwards, loops, Proxy-Require, our own bounds; answers what it refuses."""
+        message = self.message
+        self.refuser = REQUEST
+        if message.max_forwards == 0:
+            self.refuse(483)
+        elif has_looped(self.relaying, self.source):
+            self.worker.counters.add(LOOPS_DETECTED, 1)
+            self.refuse(482)
+        elif message.has(PROXY_REQUIRE) and (unknown := self.relaying.unsupported()):
+            self.refuse(420, b"Unsupported: " + unknown + b"\r\n")
+        elif message.header_count > RELAYED_HEADER_LINES:
+            self.refuse(513)
+        else:
+            self.refuser = NOTHING
+            return True
+        return False
+
+    def hold(self) -> bool:
+        """Make the server transaction, so that retransmissions end here; False if full (503).
+
+        What stood alone until now may have been received by another worker than the owner of its
+        Call-ID (R3). Then the owner gets it, begins anew, and here it is dropped.
+        """
+        if self.server is not None:
+            return True
+        if stands_alone(self.message.data) and self.handed_over():
+            return False
+        worker = self.worker
+        layer = worker.layer
+        if layer.crowded():
+            worker.counters.add(TRANSACTIONS_REFUSED, 1)
+            self.turn_away(503)
+            return False
+        self.relaying.fix_via()
+        self.server = layer.serve(self.message, self.reply_address(), self.listener, self)
+        worker.counters.add(TM_UAS_TRANSACTIONS, 1)
+        if self.relaying.invite:
+            if worker.trying_after > 0:
+                layer.timers.start(worker.now, worker.trying_after, self, TRYING)
+            else:
+                self.answer(100, b"Trying", b"", b"")
+        return True
+
+    def handed_over(self) -> bool:
+        """Whether the request belongs to another worker, and is there now."""
+        hand_over = self.worker.hand_over
+        if hand_over is None:
+            return False
+        self.elsewhere = hand_over(self.listener, self.source.sockaddr, self.message.data)
+        self.dropped = self.elsewhere
+        return self.elsewhere
+
+    # -- on its way -----------------------------------------------------------------------------
+
+    def forward(
+        self,
+        targets: list[Target] | None,
+        timeout: float | None,
+        silence: float | None,
+        ring_on: bool = False,
+    ) -> Outcome:
+        """Send the request on: to `targets`, or where it wants to go itself.
+
+        `ring_on`: the others ring on when one of them answers 6xx.
+        """
+        self.take_turn()
+        outcome = self.outcome
+        if outcome is None or outcome.status:
+            outcome = self.outcome = Outcome.__new__(Outcome)
+            outcome.begin()
+        if self.cancelled:
+            self.refuse(487)
+        if is_refer(self.message) and not self.from_home:
+            screen_refer(self, targets)
+        if self.answered or self.dropped or not self.may_be_relayed() or not self.hold():
+            if self.elsewhere:
+                raise Dispatched
+            outcome.end(self.answered or 500)
+            return outcome
+        if not (self.fork() if self.context is None else self.go_on()):
+            outcome.end(self.answered)
+            return outcome
+        context, now = self.context, self.worker.now
+        assert context is not None
+        if context.rewriter is None:
+            context.rewriter = self.reply_rewriter()
+        if timeout is None and self.worker.answer_time > 0 and self.relaying.invite:
+            timeout = self.worker.answer_time
+        if timeout is not None:
+            outcome.bound(context, timeout, now)
+        context.silence = 0.0 if silence is None else silence
+        context.rings_on = ring_on
+        if targets is None:
+            context.start_one(usual_target(self.relaying, self.own_route), now)
+        elif len(targets) == 1:
+            context.start_one(targets[0], now)
+        elif targets:
+            context.start(targets, now)
+        elif not context.open:
+            self.refuse(480)
+            outcome.end(480)
+        return outcome
+
+    def fork(self) -> bool:
+        """Make what branches answer to; False where the call is refused that this belongs to."""
+        worker, relay = self.worker, self.relaying
+        calls = worker.calls
+        if calls is not None and not self.from_home and not self.is_admitted(calls):
+            return False
+        if self.own_route and relay.dialog is None:
+            relay.tell_new_address()
+        assert self.server is not None
+        if relay.dialog is not None and get_u32(relay.dialog.payload, AT_FLAGS) & MEDIA:
+            context = fork_for(relay, relay.dialog)
+        else:
+            context = Fork.__new__(Fork)
+        self.context = context
+        context.begin(self, worker, relay, self.server)
+        # the answers to others change no dialog; that to a BYE does if it has not itself
+        if relay.dialog is not None and (relay.invite or self.method in ("BYE", "UPDATE")):
+            context.calls = calls
+        return True
+
+    def go_on(self) -> bool:
+        """The same for a further relay: what the policy has changed since holds for the call.
+
+        A redirection that it has heard of is for nobody else. False where the call is refused.
+        """
+        context, relay, calls = self.context, self.relaying, self.worker.calls
+        assert context is not None
+        if not context.open:  # or this one joins the other
+            self.tried = len(context.branches)
+            context.reason = b""  # why those before have stopped ringing
+            for branch in context.branches:
+                if 300 <= branch.status < 400:
+                    set_aside(branch)
+        if calls is None or not relay.invite or self.from_home or self.in_dialog:
+            return True
+        if not self.is_admitted(calls):
+            return False
+        if relay.dialog is not None:
+            context.calls = calls
+        return True
+
+    def is_admitted(self, calls: CallTracker) -> bool:
+        """Whether there is room for the call that this belongs to; answers where there is none."""
+        status = calls.forwarded(self.relaying)
+        if status:
+            self.turn_away(status)
+        return status == 0
+
+    def reply_rewriter(self) -> ReplyRewriter | None:
+        """What responses have to go through on their way up, if anything."""
+        worker, relay = self.worker, self.relaying
+        if worker.on_reply is None:
+            changes = relay.originals or relay.hides_path
+            return ReplyRewriter(relay, worker.identity, None) if changes else None
+        return ReplyRewriter(relay, worker.identity, self.show_reply)
+
+    def show_reply(self, reply: Reply) -> bool:
+        """Let the policy's `on_reply` see a response; False where it failed."""
+        handler = self.worker.on_reply
+        if handler is None:  # taken away by a reload
+            return True
+        try:
+            handler(self, reply)
+        except BaseException as error:  # noqa: BLE001 - as in step
+            self.report_mistake(error)
+            return False
+        return True
+
+    def cancel(self, reason: bytes, now: float) -> None:
+        """A CANCEL came for this INVITE (§9.2, §16.10); `reason` are lines for ours."""
+        self.cancelled = True
+        dialog = self.relaying.dialog
+        if dialog is not None:
+            dialog.cancelled = True
+        context = self.context
+        if context is not None:
+            context.cancel(reason, now)
+            if context.open == 0 and not context.final_status and not self.answered:
+                self.refuse(487)  # nothing rings, and the policy waits for something else
+                self.end_fork(context, 487)
+        elif not self.answered:
+            self.refuse(487)
+
+    def ended(self) -> None:
+        """The policy has returned: see that the caller gets an answer."""
+        context = self.context
+        self.outcome = None
+        if context is None:
+            if self.dropped and self.server is not None:
+                self.worker.layer.abandon(self.server)
+            elif self.unplaced and not self.answered and not self.dropped:
+                self.turn_away(self.unplaced)
+            elif not self.answered and not self.dropped and not self.waiting:
+                self.worker.log.warning("policy gave no answer", method=self.method)
+                self.refuse(500)
+            calls = self.worker.calls
+            if calls is not None:
+                calls.refused(self.relaying, self.answered)
+        elif self.answered:
+            self.end_fork(context, self.answered)
+        elif self.dropped:
+            self.end_fork(context, 500)
+            if self.server is not None:
+                self.worker.layer.abandon(self.server)
+        elif context.open == 0 and not context.final_status:
+            self.pass_on(context)
+
+    def end_fork(self, context: Fork, status: int) -> None:
+        """The request has had an answer of ours, or gets none: nobody need ring on."""
+        if self.relaying.dialog is not None and not self.in_dialog:
+            context.calls = self.worker.calls  # the record may be younger than the relay
+        context.end(status, self.worker.now)
+
+    def let_go(self) -> None:
+        """Another worker has the request, or its caller has had the answer."""
+        if self.server is not None and self.context is None:
+            self.dropped = True
+            self.worker.layer.abandon(self.server)
+
+    def settled(self, context: Fork, now: float) -> None:
+        """The fork has failed: back to the policy if it waits, else upstream."""
+        if context.within and logs_in(self, context, now):
+            return
+        outcome = self.outcome
+        waited_for = outcome is not None and self.awaited is outcome
+        if outcome is not None:
+            tried = self.tried
+            outcome.response = context.chosen(tried).response if context.branches else None
+            outcome.end(context.best_status(tried) if context.branches else 500)
+        if not waited_for and self.coroutine is None:
+            self.pass_on(context)
+
+    def pass_on(self, context: Fork) -> None:
+        """The policy has thought of nothing else: the best failure goes upstream."""
+        if not self.in_dialog and self.relaying.dialog is None:
+            history.failed(self)
+        elif not self.in_dialog:
+            context.calls = self.worker.calls  # the record may be younger than the relay
+        context.forward_best(self.worker.now)
+
+    def succeeded(self, context: Fork, now: float) -> None:
+        """The fork has a 2xx, which has gone upstream."""
+        self.answered = context.final_status
+        self.context = None  # which holds on to us for what the callee repeats
+        if context.calls is None and self.relaying.dialog is not None and not self.in_dialog:
+            # A record that was made while it rang: nothing will tell it when the call is over.
+            self.relaying.dialog.failed(self.answered)
+        if self.relaying.path:
+            remember(self)
+        outcome = self.outcome
+        if outcome is not None:
+            outcome.end(context.final_status)
+
+    def left(self) -> None:
+        """Another node has the call, and runs the policy: here both end."""
+        self.dropped = self.elsewhere = True
+        self.coroutine = self.awaited = self.context = None
+        outcome = self.outcome
+        if outcome is not None:
+            outcome.context = outcome.waiter = None
+
+    # -- answers --------------------------------------------------------------------------------
+
+    def fire(self, timer: int, now: float) -> None:
+        """§17.2.1: an INVITE gets a 100 if nothing else comes within 200 ms, once it has gone on.
+
+        Until then its caller repeats it, and another worker gets it if this one dies (R20).
+        """
+        server = self.server
+        if server is None or server.datagram or self.answered or self.dropped:
+            return
+        if timer < LOOKS and self.is_here_alone():
+            worker = self.worker
+            if timer == TRYING and worker.tell_nodes is not None:
+                worker.tell_nodes(self.message.data)
+            worker.layer.timers.start(now, worker.trying_after, self, timer + 1)
+        else:
+            self.answer(100, b"Trying", b"", b"")
+
+    def is_here_alone(self) -> bool:
+        """Whether nobody but this worker knows of the request: the policy or a branch waits."""
+        context = self.context
+        if context is not None:
+            for branch in context.branches:
+                # who waits for a phone to wake up has left the request where others find it
+                if branch.client is not None or branch.target.sleeper is not None:
+                    return False
+        return True
+
+    def reply_address(self) -> Address:
+        """Where responses go (§18.2.2, RFC 3581 §4): never further than the source's host.
+
+        To the port that Via names only if Via is right about the host: some old telephones send
+        from one port and listen on another, but one behind a NAT knows neither.
+        """
+        port = self.message.sent_by_port() or SIP_PORT
+        if port == self.source.port or self.message.wants_rport() or self.source.transport:
+            return self.source
+        if not is_sent_by(self.message, self.source):
+            return self.source
+        return address_of(self.source.host, port)
+
+    def answer(self, status: int, reason: bytes, headers: bytes, body: bytes) -> None:
+        """Answer the request; a second final answer is ignored."""
+        if self.answered or self.dropped:
+            return
+        worker = self.worker
+        if status == 200 and self.method == "OPTIONS":
+            headers += lines_missing(headers)
+        tag = worker.signer.own_tag(self.message) if status > 100 else b""
+        via = self.relaying.top_via or None
+        source = self.source if via is None else None
+        datagram = response(self.message, status, reason, tag, headers, body, via, False, source)
+        if self.relaying.hiding is not None:
+            datagram = answer_shown(self.relaying, datagram)
+        if status >= 200:
+            self.answered = status
+            if status == 483:
+                worker.counters.add(TOO_MANY_HOPS, 1)
+            elif status == 403 and not self.in_dialog:
+                self.tell_refused(reason)
+            if status >= 300 and not self.in_dialog:
+                self.explain(status, reason)
+        if self.server is not None:
+            self.server.respond(status, datagram, worker.now)
+            return
+        worker.layer.send(datagram, self.reply_address(), self.listener)
+        worker.counters.add(SL_SENT_REPLIES, 1)
+        worker.counters.add(SL_1XX_REPLIES + status // 100 - 1, 1)
+
+    def explain(self, status: int, reason: bytes) -> None:
+        """Let call record and history know who has refused: whose no the policy heard last, or it.
+
+        To ask for a password is to refuse nothing.
+        """
+        context, dialog = self.context, self.relaying.dialog
+        if self.cancelled or (not self.refuser and status in CHALLENGES):
+            return
+        branch = None if context is None or not context.branches else context.chosen(self.tried)
+        told = refusal(self.relaying, branch, self.refuser, status, reason)
+        if dialog is None:
+            history.refused(self, told, status)
+        else:
+            dialog.told = told
+
+    def tell_refused(self, reason: bytes) -> None:
+        """Let the operator know who wants what is not for him."""
+        self.worker.log.warning(
+            "request refused",
+            source=self.source.host,
+            reason=reason,
+            method=self.method,
+            user=self.message.from_uri,
+        )
+
+    def refuse(self, status: int, headers: bytes = b"") -> None:
+        """A final answer with the usual phrase."""
+        self.answer(status, reason_phrase(status), headers, b"")
+
+    def turn_away(self, status: int) -> None:
+        """Refuse what there is no room for; after a 503 the caller may try again soon."""
+        self.refuser = self.refuser or OVERLOAD
+        self.refuse(status, b"Retry-After: 5\r\n" if status == 503 else b"")
+
+
+def lines_missing(headers: bytes) -> bytes:
+    """What a 200 to OPTIONS says of us (RFC 3261 §11.2), but for what the policy says itself."""
+    if not headers:
+        return CAPABILITIES
+    given = {line.partition(b":")[0].strip().lower() for line in headers.split(b"\r\n")}
+    lines = CAPABILITIES.splitlines(keepends=True)
+    return b"".join(line for line in lines if line.partition(b":")[0].lower() not in given)
+
+
+def withhold(relay: Relay, target: Target) -> None:
+    """Take identity headers out of a request within a dialog, if it goes to a stranger."""
+    if not withholds_identity(relay.message, relay.changes):
+        return
+    worker = relay.worker
+    try:
+        address = known_hop(next_hop(relay.next_hop(target), worker.identity.transports))
+    except (BadMessage, LocateError):
+        return
+    if address is None or not is_trusted(worker, address):
+        for name in IDENTITY:
+            relay.amended().remove(name)

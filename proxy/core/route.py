@@ -1,0 +1,144 @@
+"""Route pre-processing (RFC 3261 §16.4): what of the Route is ours, and may it be used."""
+
+from __future__ import annotations
+
+import cython
+
+from proxy.core.local_names import Identity
+from proxy.core.relay import Relay
+from proxy.core.signing.name_token import CALLER_AT
+from proxy.sip.header_ids import ROUTE
+from proxy.sip.headers import NameAddr, parse_routes
+from proxy.sip.uri import Uri, parse_uri
+
+if not cython.compiled:
+    from proxy.sip.grammar import cut, find_byte, holds, same_text
+
+COOKIE_BYTES = 16
+
+
+def prepare_routes(relay: Relay) -> bool:
+    """Undo a strict router's rewriting, then take our own entries off the Route.
+
+    True when one of ours carried the cookie of this dialog, or names one that is tracked.
+    """
+    if took_our_own(relay):
+        return True
+    cookie_seen = False
+    did: bytes | None = None
+    routes: list[NameAddr] = parse_routes(relay.message.values(ROUTE))
+    identity = relay.worker.identity
+    request_uri = parse_uri(relay.request_uri)
+    if routes and is_own_record_route(identity, request_uri):
+        # a strict router put our Record-Route into the Request-URI and the target last
+        cookie_seen = has_cookie(relay, request_uri)
+        relay.request_uri = routes.pop().uri
+        relay.drop_last = True
+    for route in routes[relay.drop_routes :]:
+        uri = parse_uri(route.uri)
+        if uri.user or not identity.is_ours(uri):
+            break
+        relay.drop_routes += 1
+        if not cookie_seen:
+            cookie_seen = has_cookie(relay, uri)
+            did = did or uri.param(b"did")
+        if cookie_seen:
+            # of two Record-Routes of ours the second names the side to leave by (RFC 5658)
+            relay.leave_by = identity.side_of(uri, relay.listener)
+        if (
+            holds(uri.params, b"calle")
+            or holds(uri.params, b"names=")
+            or holds(uri.params, b"phone=")
+        ):
+            relay.tokens += b";" + uri.params
+        if holds(relay.tokens, b";phone="):  # of two Paths the second names the phone's side
+            relay.leave_by = identity.side_of(uri, relay.listener)
+    if cookie_seen and holds(relay.tokens, CALLER_AT):
+        relay.find_caller()
+    return cookie_seen or (relay.drop_routes > 0 and is_tracked(relay, did or b""))
+
+
+def took_our_own(relay: Relay) -> bool:
+    """The usual case, without a parser: one Route, ours to the letter, for this dialog."""
+    message = relay.message
+    index = message.first_of(ROUTE)
+    if message.next_of(index) >= 0 or holds(relay.request_uri, b";k="):
+        return False
+    data = message.data
+    route = relay.worker.identity.routes[relay.listener]
+    start = message.value_start[index]
+    own_end = start + len(route)
+    end = message.value_end[index]
+    at = end - 20  # ;k=, sixteen digits, >
+    if at < own_end or not same_text(data, start, own_end, route):
+        return False
+    if not same_text(data, at, at + 3, b";k=") or data[end - 1] != ord(">"):
+        return False
+    did = tokens = b""
+    did_end = own_end
+    if at > own_end + 5 and same_text(data, own_end, own_end + 5, b";did="):
+        did_end = find_byte(data, own_end + 5, at + 1, ord(";"))
+        did = cut(data, own_end + 5, did_end)
+    if at > did_end:
+        tokens = cut(data, did_end, at)
+        if not tokens.startswith((b";calle", b";names")) or holds(tokens, b">"):
+            return False
+    if not is_cookie(relay, data, at + 3, did):
+        return False
+    relay.take_whole_route(did, tokens)
+    return True
+
+
+def is_shown(uri: bytes) -> bool:
+    """Whether a Request-URI most likely is a Contact that we have shown for another."""
+    p = uri
+    end = len(uri) - 1
+    return end > 4 and p[end - 1] == ord("=") and same_text(uri, end - 4, end, b";th=")
+
+
+def is_own_record_route(identity: Identity, uri: Uri) -> bool:
+    """Whether a Request-URI is one that we put into a Record-Route."""
+    return (
+        not uri.user
+        and uri.params != b""
+        and (uri.param(b"k") is not None or uri.param(b"did") is not None)
+        and identity.is_ours(uri)
+    )
+
+
+def has_cookie(relay: Relay, uri: Uri) -> bool:
+    """Whether our Route entry was made for this dialog, seen from either end."""
+    cookie = uri.param(b"k")
+    if cookie is None or len(cookie) != COOKIE_BYTES:
+        return False
+    did = uri.param(b"did") or b""
+    if not is_cookie(relay, cookie, 0, did):
+        return False
+    relay.did = did
+    return True
+
+
+def is_tracked(relay: Relay, did: bytes) -> bool:
+    """Whether a Route of ours without our cookie belongs to a call in the table of dialogs.
+
+    OpenSIPS has set that up, which knows no cookies, or we did under another secret. Whoever names
+    Call-ID, both tags and the did is part of it; OpenSIPS need not have given it a did.
+    """
+    tracker = relay.worker.dialogs
+    if tracker is None:
+        return False
+    found = tracker.find(relay.message, did)
+    if found is None or (not did and found.record().epoch):
+        return False
+    relay.did = found.did
+    relay.from_caller = found.from_caller
+    return True
+
+
+def is_cookie(relay: Relay, data: bytes, at: int, did: bytes) -> bool:
+    """Whether the cookie at `at` was made for this dialog and this did, seen from either end."""
+    message = relay.message
+    signer = relay.worker.signer
+    call_id = message.call_id
+    relay.from_caller = signer.is_cookie(data, at, call_id, message.from_tag, did)
+    return relay.from_caller or signer.is_cookie(data, at, call_id, message.to_tag, did)

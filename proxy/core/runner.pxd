@@ -1,0 +1,58 @@
+cimport cython
+from proxy.core.fork cimport ForkUser
+from proxy.features.dialog_tracking.call_tracker cimport CallTracker
+from proxy.features.home_nodes.forwarding cimport still_there
+from proxy.core.pending cimport Pending
+from proxy.core.context cimport WorkerContext
+from proxy.sip.uri cimport parse_uri
+
+cdef extern from "Python.h":
+    ctypedef struct PyObject:
+        pass
+    # 0: it returned, 1: it awaits; without a StopIteration, which would cost more than a policy
+    int PyIter_Send(object, object, PyObject **) except -1
+    void Py_XDECREF(PyObject *)
+
+cdef inline object advance(object coroutine, object ended):
+    """Run a coroutine to its next await and give what it awaits; `ended` at its end."""
+    cdef PyObject *given = NULL
+    cdef int awaits = PyIter_Send(coroutine, None, &given)
+    cdef object result = <object>given if awaits else ended
+    Py_XDECREF(given)
+    return result
+
+cdef int POLICY_ERRORS, POLICY_TURNS
+
+@cython.final
+cdef class Sleep(Pending):
+    pass
+
+cdef Pending ENDED
+
+cdef class Server(ForkUser):
+    cdef readonly WorkerContext worker
+    cdef public object coroutine
+    cdef public Pending awaited
+    cdef public int turns
+    cdef bint unconfirmed
+    cdef serve(self, WorkerContext worker)
+    @cython.locals(worker=WorkerContext)
+    cdef Pending _look_up(self, str url, bytes body, str content_type, double timeout)
+    @cython.locals(calls=CallTracker)
+    cdef CallTracker _calls(self)
+    cpdef bytes cause(self)
+    cpdef stay(self)
+    cpdef start(self, object policy)
+    cpdef step(self)
+    cdef run_on(self)
+    cpdef bint may_await(self, Pending pending) except *
+    cdef bint can_wait(self) except *
+    cpdef resume(self, Pending pending)
+    cpdef take_turn(self)
+    cpdef Pending wait_for(self, Pending pending, double seconds)
+    cpdef ended(self)
+    cdef refused(self, object error)
+    cpdef mistaken(self, object error)
+    cdef forgotten(self)
+    cpdef report_mistake(self, object error)
+    cpdef dict concerned(self)

@@ -1,0 +1,133 @@
+"""Texts that travel with a call, and that only this server and its nodes can read.
+
+mac: 8 bytes | text      in letters and digits; the mac over the text says by which bytes it is
+                         made unreadable
+"""
+
+from __future__ import annotations
+
+from binascii import a2b_base64, b2a_base64
+from typing import Any
+
+import cython
+
+from proxy.core.signing.signer import Signer
+from proxy.sip.draft import Draft
+
+if not cython.compiled:
+    from proxy.shm.words import drafted, fixed
+    from proxy.sip.grammar import same_text
+
+MAC_BYTES = 8
+ROOM = bytes(MAC_BYTES)
+LATEST = 16_384  # texts that are kept: calls that ring wait for answers which bring them
+TO_URL = bytes.maketrans(b"+/", b"-_")  # what a parameter may hold
+FROM_URL = bytes.maketrans(b"-_", b"+/")
+# What Vias and Routes have in common, and the byte for it. Other nodes read by it: it stays so.
+WORDS = (
+    (b"SIP/2.0/UDP ", b"\x80"),
+    (b"SIP/2.0/T", b"\x81"),
+    (b"<sip:", b"\x82"),
+    (b";branch=z9hG4bK", b"\x83"),
+    (b";received=", b"\x84"),
+    (b";rport=", b"\x85"),
+    (b";transport=", b"\x86"),
+    (b";lr;did=", b"\x87"),
+    (b";k=", b"\x88"),
+)
+AS_IT_IS = b"\xff"  # before a text that has such bytes itself
+_draft = Draft()
+
+
+def sealed(signer: Signer, bound: bytes, texts: list[bytes], packs: bool = False) -> bytes:
+    """These texts, which hold no NUL, as letters and digits, the same at every node.
+
+    `bound` is what they belong to. With `packs` it gets shorter than they are.
+    """
+    text = b"\0".join(texts)
+    if packs:
+        text = packed(text)
+    mac = signer.names_mac(bound, text)
+    whole = drafted(ROOM + text)
+    blend(whole, 0, mac)
+    cover(signer, mac, whole)
+    made: bytes = b2a_base64(whole, newline=False).translate(TO_URL).rstrip(b"=")
+    remember(signer.opened, made, (bound, texts))
+    return made
+
+
+def opened(signer: Signer, bound: bytes, text: bytes, packs: bool = False) -> list[bytes]:
+    """The texts again; none for what we have not sealed for this."""
+    known = signer.opened.get(text)
+    if known is not None and known[0] == bound:
+        return known[1]
+    try:
+        whole = drafted(a2b_base64(text.translate(FROM_URL) + b"=="))
+    except ValueError:
+        return []
+    if len(whole) <= MAC_BYTES:
+        return []
+    mac = int.from_bytes(whole[:MAC_BYTES], "big")
+    cover(signer, mac, whole)
+    found = fixed(whole)[MAC_BYTES:]
+    if signer.names_mac(bound, found) != mac:
+        return []
+    texts = (unpacked(found) if packs else found).split(b"\0")
+    remember(signer.opened, text, (bound, texts))
+    return texts
+
+
+def remember(known: dict[bytes, Any], name: bytes, meaning: Any) -> int:
+    """Keep what the other messages of a call are about to need."""
+    if len(known) >= LATEST:
+        known.clear()
+    known[name] = meaning
+    return 0
+
+
+def cover(signer: Signer, mac: int, whole: bytearray) -> int:
+    """Make what is behind the mac unreadable, or readable again."""
+    for at in range(MAC_BYTES, len(whole), 8):
+        blend(whole, at, signer.names_key(mac, at // 8 - 1))
+    return 0
+
+
+def blend(whole: bytearray, at: int, word: int) -> int:
+    """Eight bytes, as many as there are, with those of a number."""
+    p = whole
+    for i in range(min(8, len(whole) - at)):
+        p[at + i] ^= word >> (56 - 8 * i) & 0xFF
+    return 0
+
+
+def packed(text: bytes) -> bytes:
+    """A text made short."""
+    if not text.isascii():
+        return AS_IT_IS + text
+    p = text
+    draft = _draft
+    draft.begin()
+    start = at = 0
+    end = len(text)
+    while at < end:
+        if p[at] == ord(";") or p[at] == ord("<") or p[at] == ord("S"):
+            for word, byte in WORDS:
+                stop = at + len(word)
+                if stop <= end and same_text(p, at, stop, word):
+                    draft.add_part(text, start, at)
+                    draft.add(byte)
+                    start = stop
+                    at = stop - 1
+                    break
+        at += 1
+    draft.add_part(text, start, end)
+    return draft.take()
+
+
+def unpacked(text: bytes) -> bytes:
+    """The opposite."""
+    if text.startswith(AS_IT_IS):
+        return text[1:]
+    for word, byte in WORDS:
+        text = text.replace(byte, word)
+    return text

@@ -1,0 +1,54 @@
+cimport cython
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+from libc.string cimport memcpy
+
+from proxy.core.signing.signer cimport Signer, has_digits, put_digits
+from proxy.sip.grammar cimport Bytes, cut, find_byte, find_text, same_text, scan_number
+from proxy.sip.message cimport Message
+from proxy.sip.uri cimport Uri, parse_uri, uri_with
+
+cdef int MAC_BYTES, RECORD_ROUTE, SIP_PORT
+cdef bytes COOKIE_IS
+
+cdef inline char *put_place(char *room, Bytes p, Py_ssize_t size, bint is_read) noexcept:
+    """Copy where somebody is reached, written or read; a parameter holds no ; and no =."""
+    cdef Py_ssize_t i
+    cdef unsigned char one
+    for i in range(size):
+        one = p[i]
+        if is_read:
+            one = c";" if one == c"~" else c"=" if one == c"+" else one
+        else:
+            one = c"~" if one == c";" else c"+" if one == c"=" else one
+        room[i] = <char>one
+    return room + size
+
+cdef inline bytes written(bytes side, bytes reach, unsigned long long mac):
+    """A token, signed so."""
+    cdef Py_ssize_t size = PyBytes_GET_SIZE(side)
+    cdef Py_ssize_t length = PyBytes_GET_SIZE(reach)
+    cdef bytes made = PyBytes_FromStringAndSize(NULL, size + length + 17)
+    cdef char *room = PyBytes_AS_STRING(made)
+    memcpy(room, PyBytes_AS_STRING(side), size)
+    room = put_place(room + size, reach, length, False)
+    room[0] = c"~"
+    put_digits(<unsigned char *>room + 1, mac)
+    return made
+
+cdef inline bytes read(bytes tokens, Py_ssize_t start, Py_ssize_t end):
+    """The place that stands there in a token."""
+    cdef bytes made = PyBytes_FromStringAndSize(NULL, end - start)
+    put_place(PyBytes_AS_STRING(made), <Bytes>tokens + start, end - start, True)
+    return made
+
+cpdef bytes flow_token(Signer signer, bytes side, bytes call_id, bytes contact, bytes reach)
+@cython.locals(at=int, start=int, end=int, reach=bytes)
+cpdef bytes reach_in(Signer signer, bytes tokens, bytes side, bytes call_id, bytes contact)
+@cython.locals(p=Bytes, start=int, end=int, size=int, after=int, port=int, uri=Uri)
+cdef unsigned long long mac_of(
+    Signer signer, bytes call_id, bytes contact, bytes reach
+) except? 0
+@cython.locals(index=int, start=Py_ssize_t, at=Py_ssize_t, value=bytes, token=bytes)
+cpdef tuple tell_caller(Signer signer, bytes route, Message response, bytes contact, bytes reach)
+@cython.locals(hostport=bytes, params=bytes, host=bytes, port=bytes, uri=bytes)
+cpdef bytes contact_at(bytes contact, bytes reach)

@@ -1,0 +1,307 @@
+"""What belongs to no transaction of this worker: it is sent on without state, or nowhere.
+
+A worker that took the place of a dead one, or the address of another node, never saw the requests
+that are under way. It knows the branch of a response by its signature, and computes that which the
+INVITE of an ACK or CANCEL had (R4, RFC 3261 §16.11). The ACK to a 2xx has no transaction anywhere.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+import cython
+
+from proxy.api.request import Request, request_from
+from proxy.constants import OWN_TAG_BYTES
+from proxy.core.context import WorkerContext
+from proxy.core.next_hop.flows import reachable, way_back
+from proxy.core.next_hop.locate import Located
+from proxy.core.next_hop.route_names import take_off_known
+from proxy.core.privacy import withheld_lines
+from proxy.core.relay import Relay
+from proxy.core.signing.flow_token import contact_at, tell_caller
+from proxy.core.targets import target_within
+from proxy.dialog.nat import reached_at
+from proxy.dialog.route_set import target_of
+from proxy.errors import LocateError
+from proxy.features.home_nodes.forwarding import ways_to
+from proxy.features.media.stateless_sdp import awaits_engine
+from proxy.features.toll_fraud.guard import may_forward
+from proxy.features.topology_hiding.outgoing import hidden_before
+from proxy.features.topology_hiding.requests import uncovered
+from proxy.features.topology_hiding.responses import concealed, refresh, revealed
+from proxy.limits.counters import (
+    DROP_REPLIES,
+    DROP_REQUESTS,
+    FWD_REPLIES,
+    FWD_REQUESTS,
+    SL_RECEIVED_ACKS,
+    STATELESS_REQUESTS,
+    STATELESS_RESPONSES,
+)
+from proxy.registrar.lookup import Target, target_for
+from proxy.sip.address import Address
+from proxy.sip.header_ids import CONTACT, MAX_BREADTH, RECORD_ROUTE, ROUTE, VIA
+from proxy.sip.headers import parse_via
+from proxy.sip.message import Message, parse
+from proxy.sip.patching import forwarded_response
+from proxy.sip.uri import parse_uri
+
+if not cython.compiled:
+    from proxy.core.route import took_our_own
+
+
+# -- responses ------------------------------------------------------------------------------------
+
+
+def send_back(worker: WorkerContext, message: Message, source: Address, listener: int) -> None:
+    """A response we keep no state for (§16.7): forwarded when we made its branch (R4)."""
+    calls = worker.calls
+    pings = worker.nat_pings if message.via_count == 1 else None
+    if pings is not None and pings.answered(message.branch, worker.wall_ms):
+        return
+    if message.via_count == 1:
+        message = revealed(worker, message)
+    vias = message.values(VIA)
+    top = message.via
+    if len(vias) > 1 and is_wanted(message) and worker.identity.is_listener(top.host, top.port):
+        below = parse_via(vias[1])
+        address, origin = way_back(top, below)
+        if calls is not None:
+            message = calls.as_asked(message)
+        if address is not None and worker.signer.is_ours(
+            message.branch, below.branch, origin, message
+        ):
+            towards = worker.identity.listener_for(address, listener)
+            if towards >= 0 and not is_overtaken(worker, message):
+                go_on = partial(pass_back, worker, address, towards, source, listener)
+                if not awaits_engine(worker, message, go_on, address):
+                    go_on(message)
+                return
+    elif len(vias) == 1 and calls is not None and calls.answers_other(message):
+        return
+    worker.counters.add(DROP_REPLIES, 1)
+
+
+def pass_back(
+    worker: WorkerContext,
+    address: Address,
+    towards: int,
+    source: Address,
+    listener: int,
+    message: Message,
+) -> None:
+    """Send a response to where its request came from."""
+    calls = worker.calls
+    if calls is not None:
+        calls.passed_without_state(message, source, listener)
+        if message.via.param(b"th"):
+            refresh(worker, message)
+    edits = edits_of(worker, message, source, listener) + withheld_lines(worker, message, address)
+    datagram = concealed(worker, message, forwarded_response(message, edits, b""))
+    worker.layer.send(datagram, address, towards)
+    worker.counters.add(STATELESS_RESPONSES, 1)
+    worker.counters.add(FWD_REPLIES, 1)
+
+
+def is_wanted(response: Message) -> bool:
+    """RFC 4320 §4: no 1xx but 100, and no 408, for a request other than INVITE."""
+    status = response.status
+    return response.cseq_method == "INVITE" or status == 100 or (status >= 200 and status != 408)
+
+
+def is_overtaken(worker: WorkerContext, response: Message) -> bool:
+    """Whether this is the failure of a branch that was given up here, and by no dead worker.
+
+    Its request is known then, and has had its final answer or will get that of another branch.
+    """
+    if response.status < 300:
+        return False
+    upstream = parse(forwarded_response(response, (), b""))
+    return worker.layer.server_of(upstream, response.cseq_method) is not None
+
+
+def edits_of(
+    worker: WorkerContext, response: Message, source: Address, listener: int
+) -> tuple[tuple[int, bytes | None], ...]:
+    """What tells the caller where the sender of a stray response is (flow_token.py)."""
+    if response.status >= 300 or response.cseq_method not in ("INVITE", "UPDATE"):
+        return ()
+    contact = target_of(response)
+    reached = reached_at(contact, b"", source)
+    if not reached or not contact:
+        return ()
+    if not response.has(RECORD_ROUTE):  # within a call, whose Route says where it was before
+        if worker.calls is not None:
+            return ()
+        return ((response.first_of(CONTACT), contact_at(contact, reached)),)
+    route = worker.identity.routes[listener]
+    return tell_caller(worker.signer, route, response, contact, reached)
+
+
+# -- requests -------------------------------------------------------------------------------------
+
+
+def ack_passed_on(worker: WorkerContext, ack: Message, source: Address, listener: int) -> bool:
+    """Send the ACK of an ordinary call on, along our own Route; False where more has to be known.
+
+    No policy decides about it, so no Request is made. What has lost its Route, or comes by for a
+    second time, is left to `send_ack` with nothing changed.
+    """
+    if ack.via_count > 1 or ack.max_forwards == 0 or ack.has(MAX_BREADTH):
+        return False
+    if ack.body_end > ack.body_start and worker.media is not None:
+        return False
+    if not ack.to_tag or len(ack.to_tag) == OWN_TAG_BYTES:  # perhaps of an answer of ours
+        return False
+    hidden = None
+    if not ack.has(ROUTE):
+        found = uncovered(worker, ack)
+        if found is None:
+            return False
+        ack, hidden = found
+    relay = Relay.__new__(Relay)
+    relay.begin(worker, ack, source, listener)
+    relay.hiding = hidden
+    if not took_our_own(relay):
+        return False
+    if relay.tokens:
+        relay.show_names()
+    calls = worker.calls
+    if calls is not None and not calls.passes(relay):
+        return True
+    target = target_within(relay)
+    address = relay.known_address(target)
+    way = -1 if address is None else relay.way_out(target, address)
+    if address is None or way < 0:
+        return False
+    if not may_forward(relay, target, address, False):
+        return True
+    relay.fix_via()
+    branch = relay.branch(target, 0)
+    worker.layer.send(relay.build(target, branch, way, relay.breadth()), address, way)
+    worker.counters.add(STATELESS_REQUESTS, 1)
+    worker.counters.add(FWD_REQUESTS, 1)
+    if calls is not None:
+        calls.acknowledged(relay)
+    return True
+
+
+def send_ack(request: Request, renames: bool) -> None:
+    """An ACK without a transaction (§16.11): to a 2xx along its Route, or after a death."""
+    worker = request.worker
+    request.uncover()
+    tag = request.message.to_tag
+    if len(tag) == OWN_TAG_BYTES and tag == worker.signer.own_tag(request.message):
+        worker.counters.add(SL_RECEIVED_ACKS, 1)  # to our own stateless refusal
+        return
+    go_on = partial(pass_seen, request, renames)
+    if not awaits_engine(worker, request.message, go_on):
+        pass_ack(request, renames)
+
+
+def pass_seen(request: Request, renames: bool, ack: Message) -> None:
+    """An ACK with a description, as a media engine has left it."""
+    seen = request_from(request.worker, ack, request.source, request.listener)
+    seen.relaying.hiding = request.relaying.hiding
+    pass_ack(seen, renames)
+
+
+def pass_ack(request: Request, renames: bool) -> None:
+    """Send it on, and let its call hear of it."""
+    calls = request.worker.calls
+    if send_on(request, renames) and calls is not None:
+        calls.acknowledged(request.relaying)
+
+
+def send_on(request: Request, renames: bool) -> bool:
+    """Forward an ACK or CANCEL without state; False when it has nowhere to go."""
+    if request.message.has(ROUTE) or request.in_dialog:
+        request.prepare()
+        if not request.own_route and len(request.relaying.routes()) > 0:
+            take_off_known(request)
+    calls = request.worker.calls
+    if not request.own_route and (calls is not None or request.worker.hides):
+        request.relaying.hiding = hidden_before(request.worker, request.message)
+    if calls is not None and len(request.message.to_tag) > 0 and not calls.passes(request.relaying):
+        return False
+    targets = targets_of(request)
+    if renames and not request.own_route:  # nobody knows any more what was shown
+        request.relaying.hide_caller()
+    # RFC 5393 §5.3: one ACK to phones that are registered at each other must not become many
+    breadth = request.relaying.breadth() // len(targets) if targets else 0
+    if breadth < 1 or not request.passes():
+        request.worker.counters.add(DROP_REQUESTS, 1)
+        return False
+    for target in targets:
+        send_to(request, target, breadth)
+    return True
+
+
+def targets_of(request: Request) -> list[Target]:
+    """Where an ACK or CANCEL without a transaction may go: where its INVITE went.
+
+    Along its dialog's Route, to our phones, or to the world for one of our phones.
+    """
+    if request.own_route:
+        return [target_within(request.relaying)]
+    if request.has_route:
+        return []
+    if request.is_for_us:
+        phones = request.worker.registrar.phones_of(request.uri, "INVITE", request.worker.wall)
+        return ways_to(request.worker, request, request.relaying.request_uri, phones)
+    if request.is_from_us and is_from_phone(request):
+        return [target_for(request.relaying.request_uri)]
+    return []
+
+
+def is_from_phone(request: Request) -> bool:
+    """Whether a request comes from where the caller it names has registered from."""
+    worker, host = request.worker, request.source.host
+    caller = parse_uri(request.message.from_addr.uri)
+    phones = worker.registrar.phones_of(caller, "INVITE", worker.wall)
+    for phone in reachable(worker, phones):
+        where = b"sip:" + phone.received if phone.received else phone.uri
+        if parse_uri(where).host == host:
+            return True
+    return False
+
+
+def send_to(request: Request, target: Target, breadth: int) -> None:
+    """Forward to one target; a host name is resolved first."""
+    try:
+        address = request.relaying.find(target, Straggler(request, target, breadth))
+    except LocateError:
+        request.worker.counters.add(DROP_REQUESTS, 1)
+        return
+    if address is not None:
+        send_at(request, target, address, breadth)
+
+
+def send_at(request: Request, target: Target, address: Address, breadth: int) -> None:
+    """§16.11, with the branch that the INVITE of this ACK or CANCEL had."""
+    worker = request.worker
+    relay = request.relaying
+    listener = relay.way_out(target, address)
+    if listener < 0 or not may_forward(relay, target, address, False):
+        worker.counters.add(DROP_REQUESTS, 1)
+        return
+    relay.fix_via()
+    branch = relay.branch(target, 0)
+    worker.layer.send(relay.build(target, branch, listener, breadth), address, listener)
+    worker.counters.add(STATELESS_REQUESTS, 1)
+    worker.counters.add(FWD_REQUESTS, 1)
+
+
+class Straggler:
+    """An ACK or CANCEL that waits until the host name of its target is resolved."""
+
+    def __init__(self, request: Request, target: Target, breadth: int) -> None:
+        self.request = request
+        self.target = target
+        self.breadth = breadth
+
+    def located(self, located: Located) -> None:
+        """Send to the first address found."""
+        if located.targets:
+            send_at(self.request, self.target, located.targets[0], self.breadth)

@@ -1,0 +1,148 @@
+"""Where a request goes whose Request-URI is the Contact of a phone, and not its address-of-record.
+
+Within a call each has that of the other side. From outside a transfer with consultation calls it:
+Refer-To names the Contact of whom the caller has talked to (RFC 5589 §7). Behind a NAT the phone is
+elsewhere, and a browser has no address at all: Replaces names a call that knows where it is.
+"""
+
+from __future__ import annotations
+
+from proxy.constants import SIP_PORT
+from proxy.core.context import WorkerContext
+from proxy.core.next_hop.flows import find_again, is_reachable, reached_now
+from proxy.core.relay import Relay
+from proxy.dialog.joint import is_joint
+from proxy.dialog.layout import CONTACT, FROM_URI, LEG_CONTACT, LEG_REACHED, REACHED, TO_URI
+from proxy.dialog.nat import is_inside
+from proxy.dialog.record import find_leg, key_of, leg_string, string
+from proxy.dialog.validation import remote_target, same_place
+from proxy.errors import Refused
+from proxy.features.path.edge_proxy import reach_behind
+from proxy.features.topology_hiding.b2bua_tags import call_replaced
+from proxy.registrar.layout import IN_DIALOG
+from proxy.registrar.lookup import Target, lookup, target_for
+from proxy.registrar.methods import ALL_METHODS
+from proxy.sip.header_ids import REPLACES, ROUTE
+from proxy.sip.headers import parse_name_addr
+from proxy.sip.message import Message
+from proxy.sip.uri import aor_key, parse_uri, uri_with
+
+FLOW_FAILED = 430  # RFC 5626 §11.6
+
+
+def target_within(relay: Relay) -> Target:
+    """Where a request goes that the policy sends along its way: to its Request-URI (§16.5).
+
+    When that is the Contact of one behind a NAT, next to us, to where that is reached: a tracked
+    dialog has seen it last, else our Route says it (flow_token.py). A call that passes twice, by
+    way of another registrar, has one dialog, but a Route for each time.
+    """
+    if not relay.routes() and not relay.message.to_tag:
+        if relay.tokens:
+            target = target_for(relay.request_uri)
+            target.received = reach_behind(relay)
+            if target.received:
+                return phone_behind(relay, target)
+        return target_called(relay.worker, relay.message, relay.request_uri)
+    target = target_for(relay.request_uri)
+    if relay.message.to_tag:
+        target.provenance = IN_DIALOG
+    if relay.worker.identity.names and relay.message.to_tag:
+        target.our_name = name_there(relay)
+    if relay.routes():
+        return target
+    dialog = relay.dialog
+    if dialog is not None and dialog.leg >= 0 and same_place(remote_target(dialog), target.uri):
+        if dialog.from_caller:
+            target.received = leg_string(dialog.payload, dialog.leg, LEG_REACHED)
+        else:
+            target.received = string(dialog.payload, REACHED)
+    if not target.received and relay.tokens:
+        target.received = relay.other_side(target.uri)
+    follow_phone(relay, target)
+    return target
+
+
+def follow_phone(relay: Relay, target: Target) -> None:
+    """Reach a phone whose connection has ended by the one it has now."""
+    if not is_reachable(relay.worker, target):
+        find_again(relay.worker, user_asked(relay), target)
+
+
+def user_asked(relay: Relay) -> bytes:
+    """Whom a request is for: within a call that was transferred its To names who has left."""
+    dialog = relay.dialog
+    if dialog is None or not relay.message.to_tag or not is_joint(dialog.payload):
+        return relay.message.to_addr.uri
+    return string(dialog.payload, TO_URI if dialog.from_caller else FROM_URI)
+
+
+def phone_behind(relay: Relay, target: Target) -> Target:
+    """A phone that another registrar calls along our Path, by the connection that it has now."""
+    target.methods = ALL_METHODS  # as one that has registered here: no large request tries TCP
+    follow_phone(relay, target)
+    if not is_reachable(relay.worker, target):
+        raise Refused("Flow Failed", FLOW_FAILED)
+    return target
+
+
+def name_there(relay: Relay) -> bytes:
+    """The name by which the other side knows us, if our Route has one for it."""
+    routes = relay.message.values(ROUTE)[: relay.drop_routes]
+    uri = parse_uri(parse_name_addr(routes[-1]).uri) if routes else None
+    names: dict[tuple[bytes, int], bytes] = relay.worker.identity.names
+    return b"" if uri is None else names.get((uri.host, uri.port), b"")
+
+
+def target_called(worker: WorkerContext, request: Message, request_uri: bytes) -> Target:
+    """Where a request outside a dialog goes that is for none of our domains."""
+    if request.has(REPLACES):
+        target = side_replaced(worker, request.header(REPLACES) or b"", request_uri)
+        if target is not None:
+            return target
+    uri = parse_uri(request_uri)
+    caller = parse_uri(request.from_uri)
+    if uri.is_sip and uri.user and caller.is_sip and is_inside(uri.host):
+        key = aor_key(parse_uri(uri_with(caller, uri.user, None, None)))
+        registrar, now = worker.registrar, worker.wall
+        for phone in lookup(registrar.table, key, request.method, now, registrar.faults):
+            known = parse_uri(phone.uri)
+            if (known.host, known.port or SIP_PORT) == (uri.host, uri.port or SIP_PORT):
+                phone.uri = request_uri
+                return phone
+    return target_for(request_uri)
+
+
+def target_reached(contact: bytes, reached: bytes, socket: bytes) -> Target:
+    """A phone that has not registered, the way back by which it has called."""
+    target = target_for(contact, b"", socket)
+    target.received = reached
+    return target
+
+
+def side_replaced(worker: WorkerContext, replaces: bytes, request_uri: bytes) -> Target | None:
+    """The telephone whose call is to be replaced, if the table knows it at this Contact."""
+    tracker = worker.dialogs
+    if tracker is None:
+        return None
+    call_id, own, other = call_replaced(worker.signer, replaces)
+    for caller_tag, callee_tag in ((other, own), (own, other)):
+        dialog = tracker.open(key_of(call_id, caller_tag))
+        if dialog is None:
+            continue
+        leg = find_leg(dialog.payload, callee_tag)
+        if leg < 0:
+            continue
+        if callee_tag == own:
+            contact = leg_string(dialog.payload, leg, LEG_CONTACT)
+            reached = leg_string(dialog.payload, leg, LEG_REACHED)
+            aor = string(dialog.payload, TO_URI)
+        else:
+            contact, reached = string(dialog.payload, CONTACT), string(dialog.payload, REACHED)
+            aor = string(dialog.payload, FROM_URI)
+        if same_place(contact, request_uri):
+            target = target_for(request_uri)
+            target.methods = ALL_METHODS  # it is a phone
+            target.received = reached_now(worker, aor, contact, reached)
+            return target
+    return None

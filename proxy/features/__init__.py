@@ -1,0 +1,1 @@
+"""Optional behaviour, one package per feature, attached through proxy/core/hooks.py."""

@@ -1,0 +1,1 @@
+"""Digest authentication, subscriber lookups and trusted address groups."""

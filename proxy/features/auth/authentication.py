@@ -1,0 +1,541 @@
+"""Who is asking? Digest authentication as a step of the policy (RFC 3261 §22, RFC 7616, RFC 8760).
+
+`authorize` is the whole of it: read the credentials, judge the nonce without any memory, look the
+user up, compare, count the use of the nonce, and see that the user owns the address. Nobody learns
+from an answer, or from how long it took, whether a user exists: a user who is not there has the
+HA1s of nobody, and the same hashes are computed.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from proxy.core.privacy import caller_of, is_nobody
+from proxy.core.request import ServerRequest
+from proxy.dialog.refusers import DATABASE, OTHER_USER, PASSWORD
+from proxy.errors import BadMessage, LockTimeout
+from proxy.features.auth.nonce import Nonces, serial_of
+from proxy.features.auth.result_cache import FOUND, CachedAnswer
+from proxy.features.auth.subscriber import ha1_in, has_ha1
+from proxy.features.auth.user_lookup import UserLookup
+from proxy.features.auth.user_queries import AliasQuestion, SubscriberQuestion, UrisQuestion
+from proxy.limits import bounds
+from proxy.limits.counters import (
+    AUTH_ACCEPTED,
+    AUTH_CHALLENGES,
+    AUTH_NO_HASH,
+    AUTH_NOT_OWNER,
+    AUTH_OTHER_URI,
+    AUTH_REPLAYS,
+    AUTH_STALE,
+    AUTH_UNAVAILABLE,
+    AUTH_WRONG,
+    LOCK_TIMEOUTS,
+    NONCES_EVICTED,
+)
+from proxy.shm.nonce_table import ACCEPTED, EVICTING, NonceTable
+from proxy.sip.credentials import Credentials, parse_credentials
+from proxy.sip.digest import Verifier, challenge
+from proxy.sip.digest_algorithms import HASH_OF, MD5, STRENGTH
+from proxy.sip.header_ids import AUTHORIZATION, PROXY_AUTHORIZATION
+from proxy.sip.message import Message
+from proxy.sip.uri import Uri, escape_user, parse_uri, unescape_user, uri_equal
+
+RETRY_AFTER = b"Retry-After: 5\r\n"
+CREDENTIALS = bounds.CREDENTIALS
+# baresip before 3.12 (Debian 12 has 1.0) and PJSIP before 2.11, by their User-Agent.
+MD5_ALONE = re.compile(rb"baresip v([0-2]|3\.(\d|1[01]))\.|PJSUA v([01]\.|2\.(\d|10)(\D|$))")
+
+
+class User:
+    """Somebody who has shown that they know a password."""
+
+    __slots__ = ("domain", "name", "realm")
+
+    def __init__(self, name: bytes, realm: bytes, domain: bytes = b"") -> None:
+        self.name = name
+        self.realm = realm
+        self.domain = domain or realm
+
+    @property
+    def aor(self) -> bytes:
+        """user@domain."""
+        return self.name + b"@" + self.domain
+
+    def __repr__(self) -> str:
+        return f"User({self.aor!r})"
+
+
+class AuthenticationRules:
+    """What an operator decides about authentication."""
+
+    def __init__(
+        self,
+        *,
+        algorithms: tuple[int, ...],
+        realm: bytes = b"",
+        default_realm: bytes = b"",
+        qop: bytes = b"auth",
+        use_domain: bool = True,
+        calculate_ha1: bool = False,
+        check_uri: bool = True,
+        allow_rfc2069: bool = False,
+    ) -> None:
+        self.algorithms = tuple(each for each in STRENGTH if each in algorithms)
+        self.realm = realm
+        self.default_realm = default_realm
+        self.qop = qop
+        self.qops = frozenset(qop.split(b","))
+        self.use_domain = use_domain
+        self.calculate_ha1 = calculate_ha1
+        self.check_uri = check_uri
+        self.allow_rfc2069 = allow_rfc2069
+
+
+class Authentication:
+    """What one worker needs to authenticate."""
+
+    def __init__(
+        self, rules: AuthenticationRules, nonces: Nonces, used: NonceTable, user_lookup: UserLookup
+    ) -> None:
+        self.rules = rules
+        self.nonces = nonces
+        self.used = used
+        self.user_lookup = user_lookup
+        self.verifier = Verifier()
+        self.usual: Any = None  # the short way of usual_digest.pyx
+        self.offered = rules.algorithms  # those for which any user has a hash
+
+    # -- realm, credentials, challenge ----------------------------------------------------------
+
+    def realm_of(self, request: ServerRequest, uri: Uri) -> bytes:
+        """The realm of a request about this address: the configured one, else its domain."""
+        if self.rules.realm:
+            return self.rules.realm
+        domains = request.worker.identity.domains
+        # Where the domain tells no users apart, invented subdomains must not fill the cache.
+        if not self.rules.use_domain and uri.host not in domains.served:
+            return self.rules.default_realm
+        return domains.home_of(uri.host) or self.rules.default_realm
+
+    def domain_of(self, request: ServerRequest, uri: Uri, realm: bytes) -> bytes:
+        """The domain that the user of an address has in the database."""
+        domains = request.worker.registrar.rules.domains
+        if realm == uri.host or (not self.rules.use_domain and uri.host not in domains.served):
+            return realm
+        return domains.home_of(uri.host) or realm
+
+    def given(
+        self, request: ServerRequest, header: int, realm: bytes, uri: Uri
+    ) -> Credentials | None:
+        """The credentials of a request, under its realm or the one that version 0.1.0 had."""
+        found = self.credentials(request, header, realm)
+        if found is None and uri.host != realm and self.was_realm(request, uri, realm):
+            found = self.credentials(request, header, uri.host)
+        return found
+
+    def was_realm(self, request: ServerRequest, uri: Uri, realm: bytes) -> bool:
+        """Whether a host of ours stands for `realm`, and was a realm itself in version 0.1.0.
+
+        Who had registered at an address of ours has hashes for that, as if it were a domain. No
+        other host will do: a user is at home in the realm that they have signed for.
+        """
+        if self.rules.realm or uri.host not in request.worker.identity.domains.homes:
+            return False
+        return self.realm_of(request, uri) == realm
+
+    def realm_about(self, request: ServerRequest, www: bool) -> bytes:
+        """The realm of the To (as a registrar) or From address."""
+        return self.realm_of(request, address_asked(request, www))
+
+    def credentials(self, request: ServerRequest, header: int, realm: bytes) -> Credentials | None:
+        """The credentials for our realm under the strongest algorithm of ours (§22.3)."""
+        message = request.message
+        best: Credentials | None = None
+        algorithms = self.rules.algorithms
+        rank = len(algorithms)
+        index = message.first_of(header)
+        count = 0
+        while index >= 0:
+            count += 1
+            if count > CREDENTIALS:
+                raise BadMessage("Too many credentials")
+            given = parse_credentials(message.value(index))
+            if given is not None and given.realm == realm:
+                for place in range(rank):
+                    if algorithms[place] == given.algorithm:
+                        best = given
+                        rank = place
+                        break
+            index = message.next_of(index)
+        return best
+
+    def challenge(
+        self, request: ServerRequest, www: bool, realm: bytes, stale: bool, below: int = 0
+    ) -> None:
+        """Answer 401 or 407 with a header for each algorithm, the strongest first (RFC 8760).
+
+        With `below` only those are offered that are weaker than this one.
+        """
+        name = b"WWW-Authenticate: " if www else b"Proxy-Authenticate: "
+        lines = b""
+        offered = self.offered
+        if MD5 in offered and knows_md5_alone(request.message):
+            offered = (MD5,)
+        for algorithm in offered:
+            if below and HASH_OF[algorithm] >= HASH_OF[below]:
+                continue
+            nonce = self.nonces.make(request.worker.wall_ms, realm, algorithm, request.source.host)
+            lines += name + challenge(realm, nonce, algorithm, self.rules.qop, stale) + b"\r\n"
+        request.worker.counters.add(AUTH_CHALLENGES, 1)
+        request.refuse(401 if www else 407, lines)
+
+    @property
+    def asks_policy(self) -> bool:
+        """Whether the policy finds the passwords; it gives all hashes."""
+        return self.user_lookup.worker.toolbox.find_password is not None
+
+    def offer(self, hashes: tuple[bool, bool, bool]) -> None:
+        """Offer only algorithms for which some user has a hash, by the numbers of HASHES."""
+        if self.rules.calculate_ha1 or self.asks_policy:
+            return
+        self.offered = (
+            tuple(each for each in self.rules.algorithms if hashes[HASH_OF[each]])
+            or self.rules.algorithms
+        )
+
+    def ask_again(
+        self, request: ServerRequest, given: Credentials, www: bool, realm: bytes
+    ) -> None:
+        """Whoever has not shown a password by one hash may have another: tables lack some.
+
+        Strangers are told the same, so that nobody learns who has which.
+        """
+        weaker = [each for each in self.offered if HASH_OF[each] < HASH_OF[given.algorithm]]
+        if weaker:
+            self.challenge(request, www, given.realm, True, given.algorithm)
+            return
+        uri = address_asked(request, www)
+        again = given.realm == realm != uri.host and self.was_realm(request, uri, realm)
+        self.challenge(request, www, uri.host if again else realm, again)
+
+    # -- the steps of a decision ----------------------------------------------------------------
+
+    def is_usable(self, request: ServerRequest, given: Credentials) -> bool:
+        """Whether credentials are of a form that was asked for, and for this request."""
+        if given.qop == 0:
+            if not self.rules.allow_rfc2069 or given.algorithm not in (1, 3, 5):
+                return False
+        elif given.qop_text not in self.rules.qops:
+            return False
+        asked = request.message.request_uri
+        if not self.rules.check_uri or given.uri == asked or self.is_same(request, given.uri):
+            return True
+        request.worker.counters.add(AUTH_OTHER_URI, 1)
+        return False
+
+    def is_same(self, request: ServerRequest, signed: bytes) -> bool:
+        """Whether a phone has signed the Request-URI: many leave out its port and parameters.
+
+        Nobody can be called, or registered with, for it that the phone has not meant. In a hidden
+        call it has seen an address of ours for the Contact of the other side.
+        """
+        asked = parse_uri(request.message.request_uri)
+        try:
+            uri = parse_uri(signed)
+        except BadMessage:
+            return False
+        if request.own_route and request.relaying.hiding is not None:
+            return request.worker.identity.is_ours(uri)
+        if not uri.is_sip or not asked.is_sip:
+            return uri_equal(uri, asked)
+        if asked.user and unescape_user(uri.user) != unescape_user(asked.user):
+            return False
+        domains = request.worker.registrar.rules.domains
+        return uri.host == asked.host or (
+            domains.serves(uri.host) and domains.home_of(uri.host) == domains.home_of(asked.host)
+        )
+
+    def issued_ms(self, given: Credentials, realm: bytes, source: bytes) -> int:
+        """When we gave somebody the nonce; 0: it is none of ours.
+
+        A phone that knows nothing of algorithms answers the first challenge, and by MD5.
+        """
+        found = self.nonces.issued_ms(given.nonce, realm, given.algorithm, source)
+        for algorithm in self.rules.algorithms if found == 0 else ():
+            found = found or self.nonces.issued_ms(given.nonce, realm, algorithm, source)
+        return found
+
+    def matches(self, request: ServerRequest, given: Credentials, answer: CachedAnswer) -> bool:
+        """Whether the response proves the password; as much work for those who do not exist."""
+        kind = HASH_OF[given.algorithm]
+        record = answer.body if answer.state == FOUND else b""
+        method = request.method.encode()
+        body = request.message.body if given.qop == 2 else b""
+        right = self.verifier.matches(given, method, body, ha1_in(record, kind))
+        if record and not has_ha1(record, kind):
+            request.worker.counters.add(AUTH_NO_HASH, 1)
+            return False
+        return right and answer.state == FOUND
+
+    def kept(self, given: Credentials, domain: bytes) -> CachedAnswer:
+        """What is cached of the user whom credentials name: the answer at which `user_of` ends."""
+        question = self.question(given.username, given.realm, domain)
+        tried = 0
+        while True:
+            answer = self.user_lookup.answers.look(question.key)
+            tried += 1
+            other = self.other_question(given, domain, tried)
+            if other is None or (answer.state == FOUND and not question.full_name):
+                return answer
+            question = other
+
+    def may_be_new(self, given: Credentials, domain: bytes) -> bool:
+        """Whether the database may have a password that we do not know yet, or a user."""
+        answer = self.kept(given, domain)
+        return not self.lacks(answer, given) and self.user_lookup.may_ask_anew(answer)
+
+    def lacks(self, answer: CachedAnswer, given: Credentials) -> bool:
+        """Whether a user has another hash than a phone has tried: it is offered that one next."""
+        tried = HASH_OF[given.algorithm]
+        if answer.state != FOUND or has_ha1(answer.body, tried):
+            return False
+        kinds = [HASH_OF[each] for each in self.offered]
+        return any(kind < tried and has_ha1(answer.body, kind) for kind in kinds)
+
+    def tell_wrong(self, request: ServerRequest, given: Credentials, domain: bytes) -> None:
+        """Let the operator know who guesses; see docs/authentication.md#who-guesses-passwords."""
+        answer = self.kept(given, domain)
+        request.refuser = PASSWORD
+        if not self.lacks(answer, given):
+            if request.worker.toolbox.bans is not None:
+                request.worker.toolbox.bans.note_wrong_password(request.source.host.decode())
+            request.worker.log.warning(
+                "login refused",
+                source=request.source.host,
+                user=given.username,
+                realm=given.realm,
+                reason="wrong password" if answer.state == FOUND else "no such user",
+            )
+
+    def use_nonce(self, request: ServerRequest, given: Credentials, issued_ms: int) -> int:
+        """Count one use of a nonce: 1, or 0 for a replay, or -1 while that cannot be told."""
+        worker = request.worker
+        if not self.nonces.counts(given.nonce):
+            return 0  # the node that does is out of reach, or the phone has another connection
+        twin = self.nonces.twin(request.message.data, request.source.hostport)
+        nc = given.nc if given.nc else 1
+        try:
+            verdict = self.used.use(serial_of(given.nonce), issued_ms, nc, twin, worker.wall)
+        except LockTimeout:
+            worker.counters.add(LOCK_TIMEOUTS, 1)
+            return -1
+        if verdict == EVICTING:
+            worker.counters.add(NONCES_EVICTED, 1)
+        return 1 if verdict in (ACCEPTED, EVICTING) else 0
+
+    def other_question(
+        self, given: Credentials, domain: bytes, tried: int
+    ) -> SubscriberQuestion | None:
+        """What to ask when the usual question has found nobody; None: there is nobody.
+
+        Under a realm for several domains each may have users of its own; and a name may be written
+        with its domain, which some phones hash and others do not.
+        """
+        name, realm = given.username, given.realm
+        if tried == 1 and domain != realm:
+            return self.question(name, realm, realm)
+        user, at, named = name.rpartition(b"@")
+        if tried > 3 or not at or not user or named.lower() not in (domain, realm):
+            return None
+        return self.question(user, realm, named.lower(), name if tried < 3 else b"")
+
+    def question(
+        self, name: bytes, realm: bytes, domain: bytes, full_name: bytes = b""
+    ) -> SubscriberQuestion:
+        """What to ask about one user."""
+        rules = self.rules
+        return SubscriberQuestion(
+            name,
+            realm,
+            domain,
+            use_domain=rules.use_domain,
+            calculate_ha1=rules.calculate_ha1 and not self.asks_policy,
+            full_name=full_name,
+        )
+
+    def consume(self, request: ServerRequest, realm: bytes) -> None:
+        """Take our credentials off what will be relayed: nobody behind us needs them (§22.3)."""
+        message = request.message
+        for header in (AUTHORIZATION, PROXY_AUTHORIZATION):
+            index = message.first_of(header)
+            while index >= 0:
+                given = parse_credentials(message.value(index))
+                if given is not None and given.realm == realm:
+                    request.relaying.amended().edit(index, None)
+                index = message.next_of(index)
+
+    # -- who may be who -------------------------------------------------------------------------
+
+    def is_at_home(self, request: ServerRequest, user: User, uri: Uri) -> bool:
+        """Whether an address is in the user's own domain, or in one that shares its realm."""
+        if uri.host == user.realm:
+            return True
+        ours = request.worker.registrar.rules.domains.home_of(uri.host) is not None
+        return ours and self.realm_of(request, uri) == user.realm
+
+    def is_own(self, request: ServerRequest, user: User, uri: Uri) -> bool:
+        """Whether an address is the user's by its spelling alone."""
+        return spells(uri.user, user.name) and self.is_at_home(request, user, uri)
+
+    async def owns(self, request: ServerRequest, user: User, uri: Uri) -> bool | None:
+        """Whether another address is the user's, by `dbaliases` or `uri`; None: nobody can tell."""
+        alias = await self.user_lookup.find(AliasQuestion(unescape_user(uri.user), uri.host))
+        if alias is not None and alias.state == FOUND:
+            name, _, domain = alias.body.partition(b"\0")
+            # The realm may be the domain of a namesake, if domains tell users apart.
+            same = domain == user.domain or (domain == user.realm and not self.rules.use_domain)
+            if name == user.name and same:
+                return True
+        if not uri.user or not self.is_at_home(request, user, uri):
+            return False  # a domain is nobody's, and another domain's names are not in `uri`
+        uris = await self.user_lookup.find(UrisQuestion(user.name, user.domain))
+        if uris is not None and unescape_user(uri.user) in uris.body.split(b"\0"):
+            return True
+        return None if alias is None or uris is None else False
+
+
+def knows_md5_alone(message: Message) -> bool:
+    """Whether a phone gives up at other algorithms, though MD5 is offered as well."""
+    agents = message.named(b"User-Agent")
+    return len(agents) > 0 and MD5_ALONE.match(agents[0]) is not None
+
+
+def spells(user: bytes, name: bytes) -> bool:
+    """Whether the user part of a URI stands for a name, by whatever escapes (RFC 3261 §19.1.4)."""
+    plain = unescape_user(user)
+    if plain == name and b"%" not in name:
+        return True
+    return plain == unescape_user(escape_user(name))  # ü is %C3%BC in a URI, and % is %25
+
+
+def address_asked(request: ServerRequest, www: bool) -> Uri:
+    """The address that has to be the user's: To for a registrar, who calls for a proxy."""
+    message = request.message
+    if www:
+        return parse_uri(message.to_addr.uri)
+    return caller_of(message) or parse_uri(message.from_uri)
+
+
+def ask(
+    request: ServerRequest, auth: Authentication, www: bool, realm: bytes, uri: Uri, ours: bool
+) -> None:
+    """Ask for a password, unless none would help: `ours` is for addresses of our domains alone."""
+    if ours and request.worker.registrar.rules.domains.home_of(uri.host) is None:
+        request.refuse(404)  # a phone would call its password wrong
+    else:
+        auth.challenge(request, www, realm, False)
+
+
+async def authorize(
+    request: ServerRequest, auth: Authentication, realm: bytes | None, www: bool, own: bool
+) -> User | None:
+    """Who sent the request; None when it has been answered instead (401, 407, 403, 503)."""
+    worker = request.worker
+    uri = address_asked(request, www)
+    domain = realm or b""  # whose users are meant: a policy that names a realm means those of that
+    realm = realm or auth.realm_of(request, uri)
+    header = AUTHORIZATION if www else PROXY_AUTHORIZATION
+    given = auth.given(request, header, realm, uri)
+    if given is None or not auth.is_usable(request, given):
+        ask(request, auth, www, realm, uri, own and not domain and request.method == "REGISTER")
+        return None
+    asked_in, realm = realm, given.realm
+    issued_ms = auth.issued_ms(given, realm, request.source.host)
+    if issued_ms == 0:
+        auth.challenge(request, www, realm, False)
+        return None
+    if not auth.nonces.is_fresh(issued_ms, worker.wall_ms):
+        worker.counters.add(AUTH_STALE, 1)
+        auth.challenge(request, www, realm, True)
+        return None
+    domain = domain or auth.domain_of(request, uri, realm)
+    user = await user_of(request, auth, given, domain, False)
+    if user is None and not is_settled(request) and auth.may_be_new(given, domain):
+        user = await user_of(request, auth, given, domain, True)
+    if user is None:
+        if not is_settled(request):
+            worker.counters.add(AUTH_WRONG, 1)
+            auth.tell_wrong(request, given, domain)
+            auth.ask_again(request, given, www, asked_in)
+        return None
+    used = auth.use_nonce(request, given, issued_ms)
+    if used < 0:
+        unavailable(request)
+        return None
+    if not used:
+        worker.counters.add(AUTH_REPLAYS, 1)
+        auth.challenge(request, www, realm, True)
+        return None
+    named = www or not is_nobody(uri)  # who withholds its number has no name to own
+    foreign = own and named and not auth.is_own(request, user, uri)
+    if foreign and not await has_name(request, auth, user, uri):
+        return None
+    worker.counters.add(AUTH_ACCEPTED, 1)
+    if request.method != "REGISTER":
+        auth.consume(request, realm)
+    return user
+
+
+def is_settled(request: ServerRequest) -> bool:
+    """Whether it has been answered, or is with another worker."""
+    return request.answered > 0 or request.dropped
+
+
+async def user_of(
+    request: ServerRequest, auth: Authentication, given: Credentials, domain: bytes, anew: bool
+) -> User | None:
+    """Whose password that is, by what is cached or (`anew`) by what the database says now.
+
+    None as well where nobody can tell, or another worker has to: the request is answered then.
+    """
+    realm = given.realm
+    question: SubscriberQuestion | None = auth.question(given.username, realm, domain)
+    tried = 0
+    while question is not None:
+        answer = None if anew else auth.user_lookup.known(question)
+        if answer is None:
+            if not request.hold():
+                return None
+            answer = await auth.user_lookup.find(question, anew)
+            if answer is None:
+                unavailable(request)
+                return None
+        if auth.matches(request, given, answer):
+            return User(question.username, realm, question.domain)
+        tried += 1
+        found = answer.state == FOUND and not question.full_name
+        question = None if found else auth.other_question(given, domain, tried)
+    return None
+
+
+async def has_name(request: ServerRequest, auth: Authentication, user: User, uri: Uri) -> bool:
+    """Whether an address that is spelled otherwise is the user's; else it has been answered."""
+    if not request.hold():
+        return False
+    owner = await auth.owns(request, user, uri)
+    if owner is None:
+        unavailable(request)
+    elif not owner:
+        request.worker.counters.add(AUTH_NOT_OWNER, 1)
+        request.refuser = OTHER_USER
+        request.answer(403, b"Forbidden auth ID", b"", b"")
+    return owner is True
+
+
+def unavailable(request: ServerRequest) -> None:
+    """Nobody can tell: come back later, and keep your password."""
+    request.worker.counters.add(AUTH_UNAVAILABLE, 1)
+    request.refuser = DATABASE
+    request.refuse(503, RETRY_AFTER)

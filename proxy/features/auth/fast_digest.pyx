@@ -1,0 +1,367 @@
+"""The credentials of an ordinary REGISTER, judged where they lie in the datagram.
+
+Nearly all phones answer a challenge alike: one Authorization with `qop=auth`, MD5 or SHA-256, the
+Request-URI as `uri`, and To with the address of the user who signs. `usual_user` reads exactly that
+and cuts out nothing but the key of the cached password. Whatever else it meets, it gives up before
+it has changed anything, and `authorize` in authentication.py, which knows every rule, begins anew.
+A user who does not exist costs as much here as a wrong password.
+"""
+
+cimport cython
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+from libc.string cimport memcmp, memcpy
+
+from proxy.features.auth.result_cache cimport AnswerCache
+from proxy.features.auth.authentication cimport Authentication, User
+from proxy.features.auth.nonce cimport Nonces
+from proxy.core.signing.signer cimport has_digits
+from proxy.core.request cimport ServerRequest
+from proxy.core.signing.siphash cimport siphash
+from proxy.core.context cimport WorkerContext
+from proxy.shm.packed cimport get_u32
+from proxy.sip.grammar cimport TOKEN, Bytes, find_byte, word_at
+from proxy.sip.message cimport Message
+from proxy.sip.usual_address cimport is_way
+
+from proxy.errors import BadMessage, LockTimeout, ShmError
+from proxy.limits import counters
+from proxy.features.auth import nonce, result_cache
+from proxy.shm import nonce_table
+from proxy.sip import digest_algorithms, header_ids
+
+cdef extern from "proxy/sip/hashes.h":
+    void put_hex(Bytes raw, int size, unsigned char *out) noexcept
+    int hash_hex(bint sha256, Bytes p, int size, unsigned char *out) noexcept
+
+cdef int AUTHORIZATION = header_ids.AUTHORIZATION
+cdef int AUTH_ACCEPTED = counters.AUTH_ACCEPTED
+cdef int NONCES_EVICTED = counters.NONCES_EVICTED
+cdef int ACCEPTED = nonce_table.ACCEPTED
+cdef int EVICTING = nonce_table.EVICTING
+cdef int MD5 = digest_algorithms.MD5
+cdef int SHA_256 = digest_algorithms.SHA_256
+cdef int FOUND = result_cache.FOUND
+cdef int NONCE_BYTES = nonce.NONCE_BYTES
+
+cdef inline bint is_text(Bytes p, int at, int size, const char *text, int length) noexcept:
+    return size == length and memcmp(p + at, text, length) == 0
+
+
+cdef inline bint begins(Bytes p, int *at, const char *name, int size) noexcept:
+    """Whether this stands there; then on to what follows."""
+    if memcmp(p + at[0], name, size) != 0:
+        return False
+    at[0] += size
+    return True
+
+
+cdef inline int place_at(Bytes p, int *at) noexcept:
+    """Which parameter begins there, as phones write it, then on to its value; -1: another one."""
+    cdef int first = p[at[0]]
+    if first == c"u":
+        if begins(p, at, b"username=", 9):
+            return USERNAME
+        return URI if begins(p, at, b"uri=", 4) else -1
+    if first == c"r":
+        if begins(p, at, b"realm=", 6):
+            return REALM
+        return RESPONSE if begins(p, at, b"response=", 9) else -1
+    if first == c"n":
+        if begins(p, at, b"nonce=", 6):
+            return NONCE
+        return NC if begins(p, at, b"nc=", 3) else -1
+    if first == c"a":
+        return ALGORITHM if begins(p, at, b"algorithm=", 10) else -1
+    if first == c"c":
+        return CNONCE if begins(p, at, b"cnonce=", 7) else -1
+    return QOP if begins(p, at, b"qop=", 4) else -1
+
+
+cdef bint read_parameters(Bytes p, int at, int end, Parameters *found) noexcept:
+    """Whether these are the nine usual parameters, each once.
+
+    A quoted one ends at the next quote: where that is escaped, the value ends in a backslash, and
+    none of the nine can have one.
+    """
+    cdef int place, start, stop
+    cdef int seen = 0
+    if end - at < 8 or memcmp(p + at, b"Digest ", 7) != 0:
+        return False
+    at += 6
+    while at < end:
+        at += 1
+        while p[at] == c" ":
+            at += 1
+        place = -1 if end - at < SHORTEST else place_at(p, &at)
+        if place < 0 or seen >> place & 1:
+            return False
+        seen |= 1 << place
+        start = at
+        if p[start] == c'"':
+            start += 1
+            stop = find_byte(p, start, end, c'"')
+            at = stop + 1
+        else:
+            while TOKEN[p[at]]:
+                at += 1
+            stop = at
+        if stop < 0 or stop - start > LONGEST or (at < end and p[at] != c","):
+            return False
+        found.at[place] = start
+        found.size[place] = stop - start
+    return seen == (1 << KNOWN) - 1
+
+
+cdef bint is_plain(Bytes p, int at, int size) noexcept:
+    """Whether a text is visible ASCII without an escape."""
+    cdef int i
+    for i in range(at, at + size):
+        if p[i] <= 32 or p[i] >= 127 or p[i] == c"%" or p[i] == c"\\" or p[i] == c'"':
+            return False
+    return True
+
+
+cdef long long number_of(Bytes p, int size) noexcept:
+    """A number in lower-case hexadecimal digits; -1: it is none."""
+    cdef unsigned long long value = 0
+    cdef int i, digit
+    for i in range(size):
+        digit = p[i]
+        if c"0" <= digit <= c"9":
+            digit -= c"0"
+        elif c"a" <= digit <= c"f":
+            digit -= c"a" - 10
+        else:
+            return -1
+        value = value << 4 | <unsigned long long>digit
+    return <long long>value
+
+
+cdef inline unsigned long long eight_of(Bytes p) noexcept:
+    """The number that eight digits are which we have written."""
+    cdef unsigned long long n = word_at(p, 0)
+    n = (n & 0x0F0F0F0F0F0F0F0FULL) + (n >> 6 & 0x0101010101010101ULL) * 9  # "a" has this bit
+    n = (n << 4 | n >> 8) & 0x00FF00FF00FF00FFULL
+    n = (n << 8 | n >> 16) & 0x0000FFFF0000FFFFULL
+    return (n << 16 | n >> 32) & 0xFFFFFFFFULL
+
+
+cdef inline int put(unsigned char *room, int at, Bytes p, int size) noexcept:
+    """Append a text and a colon; where to go on."""
+    memcpy(room + at, p, size)
+    room[at + size] = c":"
+    return at + size + 1
+
+
+cdef bint secret_of(
+    AnswerCache answers, long long now, Bytes p, Parameters *found, bint sha256,
+    unsigned char *secret
+) except -1:
+    """Whether a fresh answer of the database has the user's hash; zeros where it has not."""
+    cdef unsigned char text[2 * LONGEST + 2]
+    cdef int realm = found.size[REALM]
+    cdef int name = found.size[USERNAME]
+    cdef long long ttl = answers.ttl
+    cdef bytes key, payload
+    cdef int i
+    cdef Bytes q
+    text[0] = c"s"
+    memcpy(text + 1, p + found.at[REALM], realm)
+    text[1 + realm] = 0
+    memcpy(text + 2 + realm, p + found.at[USERNAME], name)
+    key = PyBytes_FromStringAndSize(<char *>text, 2 + realm + name)
+    payload = answers.table.read(key)
+    for i in range(32):
+        secret[i] = 0
+    if payload is None or PyBytes_GET_SIZE(payload) != RECORD_BYTES:
+        return False
+    q = payload
+    if (
+        q[0] != FOUND
+        or now >= <long long>get_u32(q, 1) + ttl - ttl // 4  # soon it is asked for again
+        or not q[HASHES_AT] & (2 if sha256 else 1)
+    ):
+        return False
+    memcpy(secret, q + (SHA_256_AT if sha256 else MD5_AT), 32 if sha256 else 16)
+    return True
+
+
+cpdef User usual_user(ServerRequest request, Authentication auth):
+    """The user who signed; None where `authorize` has to decide, and nothing has changed."""
+    cdef UsualDigest usual = auth.usual
+    if usual is None:
+        usual = auth.usual = UsualDigest(auth)
+    return usual.user_of(request, auth)
+
+
+@cython.final
+cdef class UsualDigest:
+    def __init__(self, Authentication auth):
+        rules = auth.rules
+        self.served = frozenset()
+        self.home = self.uri = b""
+        self.offers = [algorithm in rules.algorithms for algorithm in range(4)]
+        self.applies = (
+            rules.use_domain
+            and not rules.realm
+            and b"auth" in rules.qops
+            and not auth.nonces.binds_source
+        )
+
+    cdef User user_of(self, ServerRequest request, Authentication auth):
+        """As usual_user."""
+        cdef Message message = request.message
+        cdef Parameters found
+        cdef int index = message._first[AUTHORIZATION] - 1
+        cdef int algorithm
+        if not self.applies or index < 0 or message._next[index] != 0:
+            return None
+        try:
+            if not read_parameters(
+                message.data, message.value_start[index], message.value_end[index], &found
+            ):
+                return None
+            algorithm = self.usable(message, &found)
+            if algorithm == 0 or not self.is_own(request.worker, message, &found):
+                return None
+            return self.judged(request, auth, &found, algorithm)
+        except (BadMessage, ShmError):
+            return None  # the general code says what is wrong
+
+    cdef int usable(self, Message message, Parameters *found) except -1:
+        """The algorithm of credentials of the usual form that are for this request; 0: others."""
+        cdef Bytes p = message.data
+        cdef int algorithm = 0
+        cdef bytes uri = message.request_uri
+        if is_text(p, found.at[ALGORITHM], found.size[ALGORITHM], b"MD5", 3):
+            algorithm = MD5
+        elif is_text(p, found.at[ALGORITHM], found.size[ALGORITHM], b"SHA-256", 7):
+            algorithm = SHA_256
+        if (
+            algorithm == 0
+            or not self.offers[algorithm]
+            or not is_text(p, found.at[QOP], found.size[QOP], b"auth", 4)
+            or found.size[NONCE] != NONCE_BYTES
+            or found.size[RESPONSE] != (64 if algorithm == SHA_256 else 32)
+            or found.size[NC] != 8
+            or found.size[CNONCE] == 0
+            or not is_plain(p, found.at[CNONCE], found.size[CNONCE])
+            or not is_plain(p, found.at[USERNAME], found.size[USERNAME])
+            or found.size[URI] != PyBytes_GET_SIZE(uri)
+            or memcmp(p + found.at[URI], PyBytes_AS_STRING(uri), found.size[URI]) != 0
+        ):
+            return 0
+        return algorithm
+
+    cdef bint is_own(self, WorkerContext worker, Message message, Parameters *found) except -1:
+        """Whether To is `sip:username@realm`, and the realm a domain of ours.
+
+        Behind a colon in it a URI has a password: such a name would be somebody else's.
+        """
+        cdef Bytes p = message.data
+        cdef int at = message.to_at[2]
+        cdef int name = found.size[USERNAME]
+        cdef int realm = found.size[REALM]
+        cdef frozenset served = worker.identity.domains.served
+        cdef bytes home
+        if (
+            name == 0
+            or realm == 0
+            or message.to_at[3] - at < 5 + name + realm
+            or memcmp(p + at, b"sip:", 4) != 0
+            or memcmp(p + at + 4, p + found.at[USERNAME], name) != 0
+            or p[at + 4 + name] != c"@"
+            or memcmp(p + at + 5 + name, p + found.at[REALM], realm) != 0
+            or not is_way(p, at + 5 + name + realm, message.to_at[3])
+            or find_byte(p, at + 4, at + 4 + name, c":") >= 0
+        ):
+            return False
+        if (
+            served is not self.served
+            or PyBytes_GET_SIZE(self.home) != realm
+            or memcmp(PyBytes_AS_STRING(self.home), p + found.at[REALM], realm) != 0
+        ):
+            home = p[found.at[REALM] : found.at[REALM] + realm]
+            if home not in served:
+                return False
+            self.served = served
+            self.home = home
+        return True
+
+    cdef User judged(
+        self, ServerRequest request, Authentication auth, Parameters *found, int algorithm
+    ):
+        """Whether nonce and response are right; the nonce is counted last."""
+        cdef Nonces nonces = auth.nonces
+        cdef WorkerContext worker = request.worker
+        cdef Bytes p = request.message.data
+        cdef Bytes given = p + found.at[NONCE]
+        cdef long long issued_ms = eight_of(given) << 16 | (eight_of(given + 4) & 0xFFFF)
+        cdef long long nc = number_of(p + found.at[NC], 8)
+        cdef unsigned long long serial, twin
+        cdef unsigned char head[29 + LONGEST]
+        cdef bytes bound
+        cdef int verdict
+        cdef User user
+        memcpy(head, given, 28)
+        head[28] = 0
+        memcpy(head + 29, PyBytes_AS_STRING(self.home), found.size[REALM])
+        bound = PyBytes_FromStringAndSize(<char *>head, 29 + found.size[REALM])
+        if (
+            not has_digits(given, 28, siphash(nonces.key1, nonces.key0, algorithm, bound))
+            or nc < 1
+            or not nonces.is_fresh(issued_ms, worker.wall_ms)
+            or not self.proves(auth.user_lookup.answers, worker.wall, p, found, algorithm)
+        ):
+            return None
+        serial = eight_of(given + 12) << 32 | eight_of(given + 20)
+        if nonces.node != 0 and serial >> 48 != nonces.node:
+            return None  # another node counts its uses
+        twin = nonces.twin(request.message.data, request.source.hostport)
+        try:
+            verdict = auth.used.use(
+                serial if serial else 1, issued_ms, <unsigned int>nc, twin, worker.wall
+            )
+        except LockTimeout:
+            return None  # nothing has been counted
+        if verdict == EVICTING:
+            worker.counters.add(NONCES_EVICTED, 1)
+        elif verdict != ACCEPTED:
+            return None  # a replay, which changes nothing however often it is looked at
+        user = User.__new__(User)
+        user.name = p[found.at[USERNAME] : found.at[USERNAME] + found.size[USERNAME]]
+        user.realm = user.domain = self.home
+        worker.counters.add(AUTH_ACCEPTED, 1)
+        return user
+
+    cdef bint proves(
+        self, AnswerCache answers, long long now, Bytes p, Parameters *found, int algorithm
+    ) except -1:
+        """Whether the response proves the cached password; as much work where there is none."""
+        cdef bint sha256 = algorithm == SHA_256
+        cdef unsigned char room[1200]
+        cdef unsigned char expected[64]
+        cdef unsigned char secret[32]
+        cdef unsigned long long differs = 0
+        cdef int at, i, digits
+        cdef bint known = secret_of(answers, now, p, found, sha256, secret)
+        if algorithm != self.hashed_by or not is_text(
+            p, found.at[URI], found.size[URI], PyBytes_AS_STRING(self.uri), <int>len(self.uri)
+        ):
+            at = put(room, 0, b"REGISTER", 8)
+            at = put(room, at, p + found.at[URI], found.size[URI])
+            hash_hex(sha256, room, at - 1, self.target)
+            self.uri = p[found.at[URI] : found.at[URI] + found.size[URI]]
+            self.hashed_by = algorithm
+        digits = 64 if sha256 else 32
+        put_hex(secret, digits // 2, room)
+        room[digits] = c":"
+        at = put(room, digits + 1, p + found.at[NONCE], found.size[NONCE])
+        at = put(room, at, p + found.at[NC], 8)
+        at = put(room, at, p + found.at[CNONCE], found.size[CNONCE])
+        at = put(room, at, b"auth", 4)
+        at = put(room, at, self.target, digits)
+        hash_hex(sha256, room, at - 1, expected)
+        for i in range(0, digits, 8):
+            differs |= word_at(expected, i) ^ word_at(p, found.at[RESPONSE] + i)
+        return known and differs == 0

@@ -1,0 +1,50 @@
+cimport cython
+
+from proxy.core.signing.signer cimport hex_digits
+from proxy.core.signing.siphash cimport SipHash, siphash
+from proxy.sip.grammar cimport cut, word_at
+
+cdef extern from *:
+    """
+    static inline unsigned long long folded(unsigned long long a, unsigned long long b)
+    {
+        unsigned __int128 product = (unsigned __int128)a * b;
+        return (unsigned long long)(product >> 64) ^ (unsigned long long)product;
+    }
+    """
+    unsigned long long folded(unsigned long long a, unsigned long long b) noexcept
+
+cdef Py_ssize_t _BYTES
+cdef long long _AHEAD
+cdef SipHash _hash
+
+
+@cython.final
+cdef class Nonces:
+    cdef readonly unsigned long long key0
+    cdef readonly unsigned long long key1
+    cdef readonly unsigned long long origin
+    cdef public long long lifetime_ms
+    cdef public bint binds_source
+    cdef readonly unsigned long long node
+    cdef unsigned long long _count
+
+    @cython.locals(name=bytes, head=bytes, serial="unsigned long long")
+    cpdef bytes make(self, unsigned long long now_ms, bytes realm, int algorithm, bytes source)
+    @cython.locals(head=bytes)
+    cpdef long long issued_ms(
+        self, bytes nonce, bytes realm, int algorithm, bytes source
+    ) except? 0
+    @cython.locals(p="const unsigned char *", whole=Py_ssize_t, at=Py_ssize_t,
+                   mark="unsigned long long")
+    cpdef unsigned long long twin(self, bytes data, bytes hostport) except? 0
+    cpdef bint counts(self, bytes nonce) except *
+    cpdef bint is_fresh(self, long long issued_ms, long long now_ms) except *
+    @cython.locals(bound=bytes)
+    cdef unsigned long long _mac(
+        self, bytes head, bytes realm, int algorithm, bytes source
+    ) except? 0
+
+
+@cython.locals(serial="unsigned long long")
+cpdef unsigned long long serial_of(bytes nonce) except 0

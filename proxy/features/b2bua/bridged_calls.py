@@ -1,0 +1,185 @@
+"""The calls of one worker whose ends are moved: how they are found, told and left."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, NamedTuple
+
+from proxy.constants import INTERNAL_LISTENER, LOOK_MESSAGE, reason_phrase
+from proxy.core.client_request import ignore
+from proxy.core.context import WorkerContext
+from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.due import next_due
+from proxy.dialog.joint import End, Plan, is_own_leg, joint_in, keep_plan, last_sent
+from proxy.dialog.layout import LEG_TAG
+from proxy.dialog.numbering import take_number
+from proxy.dialog.record import find_leg, leg_string
+from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.tracker import Tracker
+from proxy.dialog.within import Content, request_within
+from proxy.errors import BadMessage
+from proxy.features.b2bua.local_leg import OwnSide
+from proxy.features.b2bua.loopback import Home
+from proxy.features.b2bua.messages import Acknowledgement
+from proxy.features.toll_fraud.destinations import own_request_may_reach
+from proxy.features.topology_hiding.b2bua_tags import from_us
+from proxy.features.topology_hiding.session_timers import note_told
+from proxy.features.uac.dialog_requests import OwnRequests, way_now
+
+
+class Found(NamedTuple):
+    """A call as it is now, with its dialog with one callee."""
+
+    dialog: Dialog
+    record: DialogRecord
+    leg: Leg
+
+
+class MovedCalls:
+    """What transfers and joints have in common."""
+
+    def __init__(self, worker: WorkerContext, tracker: Tracker, own: OwnRequests) -> None:
+        self.worker = worker
+        self.tracker = tracker
+        self.own = own
+        self.home = Home(worker)
+        self.own_side = OwnSide(self)
+        self.transfers: dict[bytes, Any] = {}  # under way, by the calls in which they are wanted
+        self.questions: dict[bytes, Any] = {}  # by the calls in which they are asked
+
+    def open(self, key: bytes) -> Dialog | None:
+        """The dialogs under a key, as they are now."""
+        return self.tracker.open(key)
+
+    def found(self, end: End) -> Found | None:
+        """The call that somebody is in; None: it is not known any more."""
+        dialog = self.open(end.key)
+        record = None if dialog is None else dialog.record()
+        leg = None if record is None else record.callee(end.tag)
+        if dialog is None or record is None or leg is None:
+            return None
+        return Found(dialog, record, leg)
+
+    def keep(self, record: DialogRecord, plan: Plan | None) -> bool:
+        """Write a plan into the record of its call, and when it is to be looked at."""
+        keep_plan(record, plan)
+        record.due = next_due(record, self.worker.wall, self.own.intervals)
+        return True
+
+    def outcome(self, key: bytes) -> bytes:
+        """How a call has ended, as its caller has heard it or would have; empty: it has not."""
+        dialog = self.open(key)
+        if dialog is None or dialog.is_live:
+            return b""
+        record = dialog.record()
+        if record.end_reason != EndReason.FAILED or record.end_code < 300:
+            return b"487 Request Terminated"
+        return b"%d %b" % (record.end_code, record.phrase or reason_phrase(record.end_code))
+
+    def partner(self, dialog: Dialog) -> Dialog | None:
+        """The other call, as if who has spoken in this one had spoken there from its open end."""
+        joint = joint_in(dialog.payload)
+        end = None if joint is None else joint.partner
+        if end is None:
+            return None
+        found = self.open(end.key)
+        if found is None or found.did != end.did:
+            return None
+        leg = find_leg(found.payload, end.tag)
+        if leg < 0:
+            return None
+        found.leg, found.from_caller = leg, end.is_caller
+        return found
+
+    def tell(self, key: bytes) -> None:
+        """Have the worker that a call belongs to look at it."""
+        if not self.bring(key, key):
+            self.own.look(key)
+
+    def bring(self, key: bytes, text: bytes) -> bool:
+        """Let the worker of a call have something; False: it is this one."""
+        call_id, hand_over = key.partition(b"\0")[0], self.worker.hand_over
+        data = b"\r\n".join([b"", b"Call-ID: " + call_id, b"", text])
+        kind = LOOK_MESSAGE.to_bytes(1, "little")
+        return hand_over is not None and hand_over(INTERNAL_LISTENER, b"", kind + data)
+
+    def end(self, key: bytes, reason: EndReason) -> None:
+        """End a call."""
+        dialog = self.open(key)
+        if dialog is not None and dialog.is_live:
+            self.own.end(dialog, reason)
+
+    # -- the new party ----------------------------------------------------------------------------
+
+    def ack_for(self, plan: Plan) -> Acknowledgement | None:
+        """The ACK to who has taken the new call, with the answer to its offer."""
+        return self.acknowledgement(plan.newcomer, plan.acked_as, plan.answer)
+
+    def acknowledgement(self, end: End, number: int, body: bytes) -> Acknowledgement | None:
+        """The ACK of a 2xx of one side."""
+        found, to_caller = self.found(end), end.is_caller
+        if found is None:
+            return None
+        dialog, record, leg = found
+        note_told(dialog, end, body)
+        if not to_caller and is_own_leg(record, leg):
+            self.own_side.hear(record, leg, "ACK", number, body)
+            return None
+        try:
+            way = way_now(self.worker, record, leg, to_caller)
+        except BadMessage:
+            return None
+
+        def build(method: str, via: bytes, here: bytes) -> bytes:
+            content = Content(b"", body)
+            made = request_within(record, leg, to_caller, method, number, way, via, content)
+            return from_us(self.worker.signer, record, leg, to_caller, made)
+
+        name = b"%b %b ACK %d" % (end.key, end.tag, number)
+        made = Acknowledgement(self.worker, "ACK", name, build, ignore)
+        made.way = way
+        made.may_reach = partial(own_request_may_reach, self.worker, record, leg, to_caller, "ACK")
+        return made
+
+    def acknowledge(self, end: End, number: int, body: bytes) -> Acknowledgement | None:
+        """Send that ACK; it is given for when the 2xx comes again."""
+        ack = self.acknowledgement(end, number, body)
+        if ack is not None:
+            ack.send()
+        return ack
+
+    def drop(self, key: bytes, tag: bytes, answer: bytes = b"") -> Acknowledgement | None:
+        """Hang up on somebody who has taken the new call, and whom nobody talks to.
+
+        If he has made an offer, his ACK has to have an `answer` all the same (RFC 3261 §13.2.2.4).
+        """
+        end = End(key, b"", tag, False)
+        found = self.found(end)
+        if found is None:
+            return None
+        dialog, record, leg = found
+        ack = self.acknowledge(end, last_sent(leg, False), answer)
+        others = [each for each in record.callees if each.is_confirmed and each is not leg]
+        if not others:
+            self.own.end(dialog, EndReason.DOWNSTREAM_BYE)
+            return ack
+        taken = [0]
+
+        def close(record: DialogRecord) -> bool:
+            leg = record.callee(tag)
+            if leg is None:
+                return False
+            taken[0] = take_number(leg, False)
+            leg.state, leg.ended_ms = DialogState.DELETED, self.worker.wall_ms
+            leg.end_reason = EndReason.DOWNSTREAM_BYE
+            return True
+
+        if dialog.change(close):
+            self.own.send(record, leg, False, "BYE", taken[0], ignore, Content())
+        return ack
+
+
+def find_tag(dialog: Dialog) -> bytes:
+    """The tag of the callee whose dialog it is."""
+    return leg_string(dialog.payload, dialog.leg, LEG_TAG)

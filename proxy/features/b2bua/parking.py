@@ -1,0 +1,253 @@
+"""Parking places: what `request.park()` and `request.fetch()` do.
+
+Who is parked has called this server, or was moved to it by a transfer (own_side.py). Who fetches
+him calls it as well. Then both are joined, as if the server had talked to either and transferred
+one to the other (consulting.py).
+
+If both take the same media, who fetches him is told at once where he is, and only he who waits gets
+a re-INVITE. Else, or if that one is elsewhere now, both do.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from proxy.constants import BRANCH_COOKIE
+from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.due import presume_ack
+from proxy.dialog.ended_call import account_of
+from proxy.dialog.joint import (
+    ASKING,
+    End,
+    Parked,
+    Plan,
+    is_there,
+    joint_in,
+    keep_plan,
+    parked_in,
+    plan_in,
+)
+from proxy.dialog.profiles import PARKED
+from proxy.dialog.record import key_of
+from proxy.dialog.refusers import LIMIT
+from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.steps import description_kept
+from proxy.features.b2bua.local_leg import note
+from proxy.features.b2bua.offer_answer import is_answer, offer_of
+from proxy.features.b2bua.refer import is_callable, plan_of
+from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.media.anchoring import is_anchored
+from proxy.features.pickup.call_pickup import is_refused
+from proxy.sip.uri import parse_uri, uri_with
+
+if TYPE_CHECKING:
+    from proxy.api.request import Request
+    from proxy.features.b2bua.bridges import Joints
+
+BUSY: Final = 486
+HANG_UP: Final = b"on_hang_up"  # in the place of who has asked for a call
+LONGEST_S: Final = 86_400
+FOR_EVER_S: Final = 10 * 365 * LONGEST_S
+
+
+def park(request: Request, place: bytes, seconds: int, back_to: bytes, music: bytes) -> bool:
+    """Let a caller wait at a place; False: somebody else does."""
+    if not 1 <= seconds <= LONGEST_S:
+        raise ValueError(f"somebody waits for 1 to {LONGEST_S} seconds, not {seconds!r}")
+    for each in filter(None, (back_to, music)):
+        if not is_callable(each):
+            raise ValueError(f"nobody can be called at {each!r}")
+    dialog = begun(request)
+    if dialog is None:
+        return True
+    aor = named(request, place)
+    if not dialog.join(PARKED, aor, 1):
+        request.unplaced, request.refuser = BUSY, LIMIT + PARKED
+        return False
+    until = request.worker.wall + seconds
+    parked = Parked(b"", aor, seconds, until, back_to)
+    if music:
+        dialog.change(partial(note, parked=parked))
+        request.redirect(music)
+        request.relay(request.lookup() if request.is_for_us else None)
+    else:
+        calls_of(request).joints.own_side.take(request, dialog, parked)
+    return True
+
+
+def go_on_with(request: Request, uri: bytes) -> None:
+    """Once who is called hangs up, call somebody else for the caller."""
+    if not is_callable(uri):
+        raise ValueError(f"nobody can be called at {uri!r}")
+    dialog = begun(request)
+    if dialog is not None:
+        parked = Parked(seconds=FOR_EVER_S, until=request.worker.wall + FOR_EVER_S, back_to=uri)
+        dialog.change(partial(note, parked=parked))
+
+
+async def fetch(request: Request, place: bytes, strangers: bool) -> bool:
+    """Let who calls talk to who waits at a place; False: nobody does."""
+    taker = await request.authorize() if request.must_authenticate else None
+    if is_refused(request, taker, strangers):
+        return True
+    joints: Joints = calls_of(request).joints
+    waiting, message = waiting_at(joints, named(request, place)), request.message
+    if waiting is None or waiting.key == key_of(message.call_id, message.from_tag):
+        return False  # or he does himself, and this worker decides again for one that has died
+    dialog = begun(request)
+    if dialog is None:
+        return True
+    wanted = Parked(until=request.worker.wall, wanted=waiting.key)
+    offer, told = description_kept(message), last_said(waiting)
+    if not is_anchored(dialog) and is_answer(told, offer):
+        wanted.offer, wanted.told = offer, told
+    joints.own_side.take(request, dialog, wanted)
+    return True
+
+
+def calls_of(request: Request) -> CallTracker:
+    """What tracks calls here."""
+    calls: CallTracker | None = request.worker.calls
+    if calls is None:
+        raise RuntimeError("park(), fetch() and on_hang_up() need [dialog] enabled = true")
+    return calls
+
+
+def begun(request: Request) -> Dialog | None:
+    """The call that an INVITE sets up; None: it has been answered, for there is no room."""
+    calls, relay = calls_of(request), request.relaying
+    if request.method != "INVITE" or request.in_dialog:
+        raise ValueError("who is in a call is parked by a transfer; only a new INVITE can be")
+    request.stay()
+    relay.record_route = True
+    if not calls.begin(relay, 0, 0, b"") or relay.dialog is None:
+        request.refuse(503)
+    return relay.dialog
+
+
+def named(request: Request, place: bytes) -> bytes:
+    """A place as a user of the domain that is called."""
+    domains = request.worker.registrar.rules.domains
+    return domains.aor(parse_uri(uri_with(request.uri, place, None, None)))
+
+
+def waiting_at(joints: Joints, place: bytes) -> Dialog | None:
+    """The call of who waits at a place, unless he is being fetched, or another node has him."""
+    store = joints.tracker.store
+    key = store.profiles.key(PARKED, place)
+    for hash32 in store.profiles.table.list_dialogs(key):
+        for name, _, _ in store.table.alike(hash32):
+            found = joints.open(name)
+            if found is None or not found.is_live or not store.acts(found.payload):
+                continue
+            parked = parked_in(found.payload)
+            if parked is None or parked.place != place:
+                continue
+            plan = plan_in(found.payload)
+            if plan is not None and not plan.has_new_caller(name):
+                continue
+            if callee_of(found.record(), parked):  # else it still rings at who is to play
+                return found
+    return None
+
+
+def is_arriving(joints: Joints, dialog: Dialog) -> bool:
+    """Whether the transfer that brings a caller to a place is not over: the next has to wait."""
+    plan, joint = plan_in(dialog.payload), joint_in(dialog.payload)
+    if plan is not None:
+        return plan.has_new_caller(dialog.key)
+    if joint is None:
+        return False
+    return joints.is_wanted(dialog.key, joint.asked_in) or joints.is_being_moved(dialog.key)
+
+
+def last_said(waiting: Dialog) -> bytes:
+    """How who waits has described his media last; empty: nothing of use."""
+    parked = parked_in(waiting.payload) or Parked()
+    tag = callee_of(waiting.record(), parked)
+    return offer_of(waiting, End(waiting.key, waiting.did, tag, True))
+
+
+def look_after(joints: Joints, dialog: Dialog, parked: Parked) -> None:
+    """He has waited long enough, or has come to fetch somebody, or nobody has seen his ACK."""
+    if joints.own_side.has_missed_ack(dialog, parked):
+        dialog.change(take_for_up)
+        joints.own_side.begin(dialog)
+    elif parked.wanted:
+        if dialog.state == DialogState.CONFIRMED:
+            connect(joints, dialog, parked)
+    elif parked.until > joints.worker.wall or is_arriving(joints, dialog):
+        return
+    elif not call_for(joints, dialog, parked):
+        joints.own.end(dialog, EndReason.LIFETIME_TIMEOUT)
+
+
+def take_for_up(record: DialogRecord) -> bool:
+    """Note that a call is up whose ACK nobody has seen."""
+    presume_ack(record)
+    return True
+
+
+def call_for(joints: Joints, dialog: Dialog, parked: Parked) -> bool:
+    """Call whom he gets next; False: that is nobody."""
+    target, wall = parked.back_to or who_parked(dialog.record()), joints.worker.wall
+    if not target:
+        return False
+    name = b"parked %b %d" % (dialog.key, parked.until)
+    chance = joints.worker.signer.own_branch(name)[len(BRANCH_COOKIE) :]
+    leaver = End(dialog.key, dialog.did, callee_of(dialog.record(), parked), False)
+    plan = plan_of(leaver, target, chance, parked.place or HANG_UP)
+    parked.until = wall + parked.seconds
+
+    def call(record: DialogRecord) -> bool:
+        if record.plan or not record.parked:
+            return False
+        record.parked, record.due = parked.encode(), wall
+        keep_plan(record, plan)
+        return True
+
+    if dialog.change(call):
+        joints.own.look(dialog.key)
+    return True
+
+
+def callee_of(record: DialogRecord, parked: Parked) -> bytes:
+    """The tag of whom a caller waits with: ours, or that of who plays to him."""
+    return parked.tag or next((leg.tag for leg in record.callees if leg.is_confirmed), b"")
+
+
+def who_parked(record: DialogRecord) -> bytes:
+    """Who has left a caller at a place; empty: nobody, or a command."""
+    if record.transferred_by:
+        return b"sip:" + record.transferred_by if b"@" in record.transferred_by else b""
+    if is_there(record, True):
+        return b""
+    account = account_of(record)  # of an attended transfer's transferor, who called the slot first
+    return b"sip:" + account if account else record.from_uri
+
+
+def connect(joints: Joints, dialog: Dialog, parked: Parked) -> None:
+    """Have who waits moved to who has come for him, and who is let go if that is too late."""
+    waiting = joints.open(parked.wanted)
+    there = None if waiting is None else parked_in(waiting.payload)
+    if waiting is not None and waiting.is_live and there is not None:
+        if is_arriving(joints, waiting):
+            return  # the call of who has come stays due
+        tag = callee_of(waiting.record(), there)
+        plan = Plan(ASKING, tag=tag, silent=1, is_known=1, new=dialog.key)
+        plan.callee, plan.open_callee = parked.tag, 1
+        plan.offer, plan.offered = parked.offer, parked.told
+
+        def want(record: DialogRecord) -> bool:
+            if record.plan:
+                return Plan.decode(record.plan).new == dialog.key
+            record.due = joints.worker.wall
+            keep_plan(record, plan)
+            return True
+
+        if waiting.change(want):
+            joints.tell(waiting.key)
+            return
+    joints.own.end(dialog, EndReason.UPSTREAM_BYE)

@@ -1,0 +1,159 @@
+"""What a REFER asks for (RFC 3515), and the INVITE that comes of it."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+from urllib.parse import unquote_to_bytes
+
+from proxy.constants import ALLOW
+from proxy.core.header_changes import check_value
+from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.joint import CALLING, End, Plan
+from proxy.dialog.record import key_of
+from proxy.errors import BadMessage
+from proxy.registrar.domains import Domains
+from proxy.sip.header_ids import REFER_TO
+from proxy.sip.headers import parse_name_addr, renamed
+from proxy.sip.message import Message
+from proxy.sip.uri import parse_uri, uri_with
+
+NUMBER: Final = 1  # the CSeq of the INVITE: its From tag is new
+
+
+class Wish(NamedTuple):
+    """Who is to be called, and the call that the new one replaces, if it does (RFC 3891)."""
+
+    uri: bytes
+    replaces: bytes = b""
+
+
+def wish_in(refer: Message, domains: Domains) -> Wish | None:
+    """What Refer-To wants; None: nothing that makes sense, or no call.
+
+    Many phones put their own host behind the number that somebody has typed in: ours is meant.
+    """
+    value = refer.header(REFER_TO)
+    if value is None:
+        return None
+    try:
+        address = parse_name_addr(value)
+        named, _, headers = address.uri.partition(b"?")
+        uri, sender = parse_uri(named), parse_uri(refer.from_uri)
+        method = uri.param(b"method") or b"INVITE"
+        if method.upper() != b"INVITE" or not (uri.is_sip or uri.scheme == b"tel"):
+            return None
+        own = {parse_uri(each).host for each in map(contact_in, refer.named(b"Contact")) if each}
+        home = domains.home_of(sender.host)
+        if home and (uri.scheme == b"tel" or uri.host in own):
+            return Wish(uri_with(sender, uri.user, None, None), replaces_in(headers))
+        return Wish(without_method(named), replaces_in(headers))
+    except (BadMessage, ValueError):
+        return None
+
+
+def is_callable(uri: bytes) -> bool:
+    """Whether an INVITE can be for a URI."""
+    try:
+        return parse_uri(uri).is_sip
+    except BadMessage:
+        return False
+
+
+def contact_in(value: bytes) -> bytes:
+    """The URI in a Contact."""
+    return parse_name_addr(value).uri
+
+
+def without_method(uri: bytes) -> bytes:
+    """A URI without the parameter that says what is to be sent there."""
+    head, *params = uri.split(b";")
+    return b";".join([head, *(each for each in params if not each.lower().startswith(b"method="))])
+
+
+def replaces_in(headers: bytes) -> bytes:
+    """The Replaces among the headers of a URI (RFC 3261 §19.1.1); empty: there is none.
+
+    ValueError if it would be no single line.
+    """
+    for each in headers.split(b"&"):
+        name, _, value = each.partition(b"=")
+        if name.lower() == b"replaces":
+            plain = unquote_to_bytes(value)
+            check_value(plain)
+            return plain
+    return b""
+
+
+def wants_no_news(refer: Message) -> bool:
+    """Whether its sender does not want to hear how it goes (RFC 4488)."""
+    return any(value.strip().lower() == b"false" for value in refer.named(b"Refer-Sub"))
+
+
+def moved_name(refer: Message, record: DialogRecord, end: End) -> bytes:
+    """The name and address of who is moved, as the sender of the REFER has seen him."""
+    caller = record.mangled_from_uri or record.from_uri
+    uri = caller if end.is_caller else record.to_uri
+    shown = refer.to_addr.display if refer.to_addr.uri == uri else None
+    return renamed(parse_name_addr(b"<" + uri + b">"), shown or None, uri)
+
+
+def invite_for(
+    wish: Wish,
+    refer: Message,
+    caller: bytes,
+    tag: bytes,
+    contact: bytes,
+    via: bytes,
+    offer: bytes,
+) -> bytes:
+    """The INVITE to the new party, from who is moved; without an offer that party makes one."""
+    lines = [
+        b"INVITE %b SIP/2.0\r\n" % wish.uri,
+        via,
+        b"Max-Forwards: 70\r\n",
+        b"From: %b;tag=%b\r\n" % (caller, tag),
+        b"To: <%b>\r\n" % wish.uri,
+        b"Call-ID: %b\r\n" % refer.call_id,
+        b"CSeq: %d INVITE\r\n" % NUMBER,
+        b"Contact: <%b>\r\n" % contact,
+        ALLOW,
+        b"Referred-By: <%b>\r\n" % refer.from_uri if refer.has(REFER_TO) else b"",  # or a command
+        b"Replaces: %b\r\n" % wish.replaces if wish.replaces else b"",
+        b"Content-Type: application/sdp\r\n" if offer else b"",
+        b"Content-Length: %d\r\n\r\n%b" % (len(offer), offer),
+    ]
+    return b"".join(lines)
+
+
+def plan_of(leaver: End, target: bytes, chance: bytes, command: bytes, moved: bytes = b"") -> Plan:
+    """What nobody in the call wants, with a request in the place of a REFER; `chance` names it.
+
+    `moved` is the name and address by which the new party sees who is moved, if not by his own.
+    """
+    call_id = leaver.key.split(b"\0")[0]
+    lines = [
+        b"REFER %b SIP/2.0" % target,
+        b"Via: SIP/2.0/UDP invalid;branch=z9hG4bK%b" % chance,
+        b"From: <sip:invalid>;tag=%b" % chance,
+        b"To: %b" % (moved or b"<sip:invalid>"),
+        b"Call-ID: %b" % call_id,
+        b"CSeq: 1 REFER",
+        b"\r\n",
+    ]
+    plan = Plan(CALLING, b"\r\n".join(lines), number=1, tag=leaver.tag, silent=1, command=command)
+    plan.is_caller, plan.target = int(leaver.is_caller), target
+    plan.new = key_of(call_id, chance)
+    return plan
+
+
+def news(number: int, status: bytes, is_last: bool) -> tuple[bytes, bytes]:
+    """Headers and body of a NOTIFY about a REFER with this CSeq (RFC 3515 §2.4.4)."""
+    state = b"terminated;reason=noresource" if is_last else b"active;expires=300"
+    headers = b"Event: refer;id=%d\r\nSubscription-State: %b\r\n" % (number, state)
+    return headers, b"SIP/2.0 %b\r\n" % status
+
+
+def side_of(record: DialogRecord, end: End) -> Leg | None:
+    """Who is at an end; None: the dialog is not known any more."""
+    leg = record.callee(end.tag)
+    return record.caller if leg is not None and end.is_caller else leg

@@ -1,0 +1,187 @@
+"""Re-INVITEs of the server to one side of a call, in a transfer or as a ping, and their answers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.joint import End
+from proxy.dialog.nat import is_inside, reached_at
+from proxy.dialog.numbering import take_number
+from proxy.dialog.route_set import target_of
+from proxy.dialog.within import Content
+from proxy.errors import BadMessage
+from proxy.features.b2bua.bridged_media import address_at, seen_by_engine
+from proxy.features.b2bua.messages import PAUSE_S, Acknowledgement, within
+from proxy.features.b2bua.refer import side_of
+from proxy.features.topology_hiding.session_timers import note_told, own_answered, own_lines
+from proxy.features.uac.dialog_requests import CROSSED
+from proxy.sip.description import description_of
+from proxy.sip.message import Message
+from proxy.sip.uri import parse_uri
+from proxy.transaction.timers import Timed
+
+if TYPE_CHECKING:
+    from proxy.features.b2bua.bridged_calls import MovedCalls
+    from proxy.features.b2bua.transfer import Transfer
+
+ROUNDS: Final = 5  # of one that crosses others
+Then = Callable[[bytes, bytes], None]
+
+
+class Reinvite(Timed):
+    """A re-INVITE to one side; without an offer it asks for one, and its ACK has to wait.
+
+    `number` is the name of its CSeq in the Plan. `then` gets the description in its answer, as it
+    came and as the other side is to see it; nothing if it is refused.
+    """
+
+    def __init__(self, transfer: Transfer, end: End, number: str, offer: bytes, then: Then) -> None:
+        self.transfer = transfer
+        self.end = end
+        self.number = number
+        self.offer = offer
+        self.then = then
+        self.cseq = 0
+        self.rounds = 0
+        self.sent = b""  # the offer as it has left the engine
+        self.reply: Message | None = None
+        self.acknowledgement: Acknowledgement | None = None
+
+    @property
+    def said(self) -> bytes:
+        """The description in a 2xx; that in a refusal is no offer (RFC 3261 §21.4.26)."""
+        reply = self.reply
+        return b"" if reply is None or reply.status >= 300 else description_of(reply)
+
+    def begin(self) -> None:
+        """Send it, or once more after a death."""
+        _, plan = self.transfer.opened()
+        self.cseq = 0 if plan is None else getattr(plan, self.number) or self.take()
+        found = self.transfer.joints.found(self.end)
+        if found is None or not self.cseq:
+            self.then(b"", b"")
+            return
+        dialog, record, leg = found
+
+        def send(message: Message) -> None:
+            self.sent = description_of(message)
+            content = Content(own_lines(record, self.end.is_caller), self.sent)
+            what = ("INVITE", self.cseq, self.report, content)
+            self.transfer.own.send(record, leg, self.end.is_caller, *what, None, self.hear)
+
+        asked = within(record, leg, self.end.is_caller, "INVITE", self.cseq, self.offer)
+        seen_by_engine(self.transfer.worker, dialog, asked, send)
+
+    def take(self) -> int:
+        """Take the next number, and note it; 0: he has hung up."""
+        taken = [0]
+
+        def take(record: DialogRecord) -> bool:
+            leg = record.callee(self.end.tag)
+            taken[0] = 0 if leg is None else take_number(leg, self.end.is_caller)
+            return taken[0] > 0
+
+        dialog = self.transfer.joints.open(self.end.key)
+        if dialog is None or not dialog.is_live or not dialog.change(take):
+            return 0
+        return taken[0] if self.transfer.note(**{self.number: taken[0]}) else 0
+
+    def hear(self, response: Message) -> bool:
+        """An answer; whether its ACK has to wait."""
+        is_new = self.reply is None or self.reply.status >= 300
+        self.reply = response
+        if is_new and response.status < 300 and response.cseq > self.cseq:  # it went with a login
+            self.cseq = response.cseq
+            self.transfer.note(**{self.number: self.cseq})
+        waits = not self.offer and self.said != b""
+        joints = self.transfer.joints
+        has_moved = is_new and note_answer(joints, self.end, response, self.sent)
+        if has_moved and not waits:  # the ACK that is ready goes astray
+            self.acknowledgement = joints.acknowledgement(self.end, response.cseq, b"")
+        if self.acknowledgement is not None:
+            self.acknowledgement.send()
+        return waits or self.acknowledgement is not None
+
+    def acknowledge(self, answer: bytes) -> None:
+        """Send the ACK that had to wait."""
+        self.acknowledgement = self.transfer.joints.acknowledge(self.end, self.cseq, answer)
+
+    def report(self, status: int) -> None:
+        """The re-INVITE is over."""
+        worker, said = self.transfer.worker, self.said
+        dialog = self.transfer.joints.open(self.end.key)
+        if status in CROSSED and self.rounds < ROUNDS:
+            self.rounds += 1
+            worker.layer.timers.start(worker.now, PAUSE_S, self, 0)
+        elif dialog is None or self.reply is None or not 200 <= status < 300:
+            self.then(b"", b"")
+        elif self.offer:
+            answer = self.reply
+            seen_by_engine(
+                worker, dialog, answer, lambda seen: self.then(said, description_of(seen))
+            )
+        else:
+            self.then(said, said)
+
+    def fire(self, timer: int, now: float) -> None:
+        """It has crossed another: once more, with a new number."""
+        if self.take():
+            self.begin()
+        else:
+            self.then(b"", b"")
+
+
+class Refresh:
+    """Hears the answer to a re-INVITE or UPDATE that pings one side, or refreshes its session."""
+
+    def __init__(self, joints: MovedCalls, end: End) -> None:
+        self.joints = joints
+        self.end = end
+        self.is_answered = False
+        self.acknowledgement: Acknowledgement | None = None
+
+    def hear(self, response: Message) -> bool:
+        """An answer; whether its ACK goes elsewhere than the request did."""
+        has_moved = not self.is_answered and note_answer(self.joints, self.end, response)
+        self.is_answered |= response.status < 300
+        if has_moved and response.cseq_method == "INVITE":
+            self.acknowledgement = self.joints.acknowledgement(self.end, response.cseq, b"")
+        if self.acknowledgement is not None:
+            self.acknowledgement.send()
+        return self.acknowledgement is not None
+
+
+def note_answer(joints: MovedCalls, end: End, response: Message, offer: bytes = b"") -> bool:
+    """Keep what a 2xx says of a side's session and place, and what it takes; whether it moves."""
+    dialog = joints.open(end.key) if response.status < 300 else None
+    if dialog is None or not dialog.is_live:
+        return False
+    own_answered(joints.worker, dialog, end.is_caller, response)
+    note_told(dialog, end, offer)
+    return dialog.change(partial(retarget, end=end, contact=target_of(response)))
+
+
+def retarget(record: DialogRecord, end: End, contact: bytes) -> bool:
+    """Note the Contact in a 2xx (RFC 3261 §12.2.1.2); False: he stays where he is reached."""
+    side = side_of(record, end)
+    if side is None or contact in (b"", side.contact):
+        return False
+    try:
+        is_hidden = is_inside(parse_uri(contact).host)
+        is_hidden &= not is_inside(parse_uri(side.contact).host)
+    except BadMessage:
+        return False
+    seen = address_at(side.reached)
+    if seen is not None:
+        side.reached = reached_at(contact, side.contact, seen)
+    elif is_hidden and not side.routes:  # a policy may have put his real address there
+        return False
+    side.contact = contact
+    return True
+
+
+def nothing(said: bytes, answer: bytes) -> None:
+    """Nobody waits for what somebody says."""

@@ -1,0 +1,96 @@
+"""Transfers that begin without a REFER: by a command, or again, as their worker has died.
+
+What a command wants is no request of anybody, so no policy decides about it. The INVITE to the new
+party is a call like any other, at the expense of whoever pays for the call as it is.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from proxy.api.request import call_from
+from proxy.core.context import WorkerContext
+from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.ended_call import account_of
+from proxy.dialog.joint import STARTING, End, Plan, parked_in
+from proxy.features.auth.authentication import User
+from proxy.features.b2bua.bridged_media import address_at
+from proxy.features.b2bua.bridges import Joints
+from proxy.features.b2bua.click_to_dial import start
+from proxy.features.b2bua.refer import side_of
+from proxy.features.b2bua.refer_handler import make_call
+from proxy.features.b2bua.transfer import moved_end
+from proxy.features.toll_fraud.parties import local_aor, party_at
+from proxy.features.toll_fraud.payers import recall_payer, user_with
+from proxy.limits.counters import TRANSFERS
+from proxy.sip.address import address_from, address_of
+
+if TYPE_CHECKING:
+    from proxy.core.proxy_core import ProxyCore
+
+Talker = tuple[DialogRecord, End]
+
+
+def resume(core: ProxyCore, dialog: Dialog, plan: Plan) -> None:
+    """Begin with what stands in the record of a call."""
+    if plan.step == STARTING:
+        start(core, dialog, plan)
+    elif plan.command:
+        if not plan.tries:
+            core.worker.counters.add(TRANSFERS, 1)
+        call(core, dialog, plan)
+    else:
+        core.receive(plan.refer, address_from(plan.source), plan.listener)
+
+
+def call(core: ProxyCore, dialog: Dialog, plan: Plan) -> None:
+    """Call whom a command wants, as if who leaves had asked for it."""
+    worker = core.worker
+    assert worker.calls is not None
+    joints: Joints = worker.calls.joints
+    moved, leaver = moved_end(dialog, plan), plan.leaver(dialog.key)
+    other, record = joints.open(moved.key), dialog.record()
+    side = side_of(record, leaver)
+    talkers = [(record, leaver)] + ([] if other is None else [(other.record(), moved)])
+    plan.listener = 0 if side is None else worker.identity.sockets.get(side.socket, 0)
+    recalls = is_recall(dialog, plan)
+    user = recall_payer(worker, record, plan.target) if recalls else payer(worker, talkers)
+    accepted = make_call(joints, dialog, plan, user)
+    if accepted is None or side is None:
+        joints.transfer(dialog.key).fail(b"481 Call/Transaction Does Not Exist")
+        return
+    seen = address_at(record.source if leaver.is_caller or recalls else side.destination)
+    source = seen or address_of(b"127.0.0.1", 0)
+    invite = call_from(worker, accepted.invite, source, plan.listener, accepted.user)
+    if recalls:
+        invite.relaying.referred_uri = plan.target
+    accepted.begin(invite)
+    invite.run(core.policy)
+
+
+def payer(worker: WorkerContext, talkers: list[Talker]) -> User | None:
+    """Who pays for a call as it is, or else the user of ours who is in it; None: there is none.
+
+    Then the new party has to be somebody whom anybody may call.
+    """
+    for record, _ in talkers:
+        name, _, domain = (record.forwarded_by or account_of(record)).rpartition(b"@")
+        if name:
+            return User(name, domain, domain)
+    for record, end in talkers:
+        leg = record.callee(end.tag)
+        if leg is None:
+            continue
+        aor = party_at(worker, record, leg, end.is_caller).aor
+        if not aor and worker.authentication is None:  # then From and To are taken on trust
+            aor = local_aor(worker, record.from_uri if end.is_caller else record.to_uri)
+        if aor:
+            return user_with(worker, aor)
+    return None
+
+
+def is_recall(dialog: Dialog, plan: Plan) -> bool:
+    """Return True if a plan recalls the party that parked the call, rather than `back_to`."""
+    parked = parked_in(dialog.payload)
+    return parked is not None and not parked.back_to and plan.command == parked.place

@@ -1,0 +1,1 @@
+"""BLF and presence: SUBSCRIBE and NOTIFY for the dialog and presence event packages."""

@@ -1,0 +1,194 @@
+"""SUBSCRIBE to a user (RFC 6665, RFC 4235, RFC 3856): what `request.watch()` does."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from proxy.dialog.nat import caller_reached_at
+from proxy.dialog.route_set import routes_to_caller, target_of
+from proxy.errors import LockTimeout, TableFull
+from proxy.features.auth.result_cache import FOUND
+from proxy.features.auth.user_lookup import behind_alias
+from proxy.limits.bounds import WATCHED, WATCHERS
+from proxy.limits.counters import SUBSCRIPTIONS_REFUSED
+from proxy.registrar.binding import Binding
+from proxy.registrar.lookup import registered
+from proxy.sip.address import Address
+from proxy.sip.header_ids import EVENT, EXPIRES, RECORD_ROUTE
+from proxy.sip.message import Message
+from proxy.sip.uri import Uri, aor_key, parse_uri, unescape_user
+from proxy.subscriptions import subscriptions as fields
+from proxy.subscriptions.subscriptions import Subscriptions, event_in, name_of
+from proxy.subscriptions.user_calls import host_in
+
+if TYPE_CHECKING:
+    from proxy.api.request import Request
+    from proxy.core.context import WorkerContext
+
+LONGEST_S: Final = 3_600  # and what holds without Expires (RFC 4235 §3.4)
+
+
+async def watch(request: Request, strangers: bool) -> bool:
+    """Answer a request to watch one of our users; False: it is something else.
+
+    What comes within a subscription needs no password: it knows the tags.
+    """
+    message, tracker = request.message, request.worker.dialogs
+    if tracker is None or not is_about_users(request):
+        return False
+    subscriptions: Subscriptions = tracker.subscriptions
+    if not message.to_tag and request.must_authenticate and await request.authorize() is None:
+        return True
+    domains, wall = request.worker.registrar.rules.domains, request.worker.wall
+    watched = parse_uri(message.to_uri)
+    # Later ones are for our Contact, and only To has the domain.
+    home = domains.home_of(watched.host) or domains.home_of(request.uri.host) or b""
+    aor, name = aor_key(request.uri, home), name_of(message.call_id, message.from_tag)
+    known = subscriptions.find(aor, name)
+    if known is None:
+        aor = await user_behind(request, aor) or b""
+        known = subscriptions.find(aor, name) if aor else None
+    if message.to_tag:
+        status = 0 if known is not None and is_within(message, known, wall) else 481
+    elif not strangers and not is_colleague(
+        request.worker, parse_uri(message.from_uri), aor.rpartition(b"@")[2] or home
+    ):
+        status = 403
+    else:
+        status = 0 if aor else 404
+    if status:
+        request.reply(status)
+        return True
+    seconds = seconds_wanted(message)
+    if known is None or message.cseq > known.cseq:  # else it is repeated
+        watcher = watcher_of(request, known, wall + seconds)
+        try:
+            keep(request, subscriptions, aor, watcher, known is None)
+        except (TableFull, LockTimeout) as error:
+            refuse(request, aor, error)
+            return True
+    here = request.worker.identity.named(request.listener, b"")
+    lines = [b"Expires: %d\r\nContact: <sip:%b@%b>\r\n" % (seconds, request.uri.user, here)]
+    lines += [b"Record-Route: %b\r\n" % each for each in message.values(RECORD_ROUTE)]
+    request.reply(200, headers=b"".join(lines))
+    return True
+
+
+def keep(
+    request: Request, subscriptions: Subscriptions, aor: bytes, watcher: Binding, is_new: bool
+) -> None:
+    """Put a subscription into the table; a new one takes the place of the same phone's last."""
+    now_ms = request.worker.wall_ms
+    if is_new and watcher.later[fields.ACCOUNT] in subscriptions.greedy:
+        raise TableFull(f"who watches {WATCHED} users gets no more")
+    for old in subscriptions.of_phone(aor, watcher.contact) if is_new else ():
+        if is_same_phone(old, watcher):
+            subscriptions.forget(aor, old.instance, now_ms)
+    if not subscriptions.put(aor, watcher, now_ms):
+        raise TableFull(f"{WATCHERS} watch this user already")
+
+
+def refuse(request: Request, aor: bytes, error: Exception) -> None:
+    """There is no room for a subscription."""
+    request.worker.counters.add(SUBSCRIPTIONS_REFUSED, 1)
+    watcher, source = request.message.from_uri, request.source.host
+    request.worker.log.warning(
+        "busy lamp refused", watched=aor, watcher=watcher, source=source, reason=error
+    )
+    request.reply(503, headers=b"Retry-After: 60\r\n")
+
+
+async def user_behind(request: Request, aor: bytes) -> bytes | None:
+    """Who is meant by an address, which may be an alias; None: nobody, as the database says.
+
+    Whoever is registered exists, and so does everybody while there is no telling.
+    """
+    worker = request.worker
+    users, domains = worker.user_lookup, worker.registrar.rules.domains
+    if users is None or registered(worker.registrar.table, aor, worker.wall):
+        return aor
+    uri = parse_uri(b"sip:" + aor)
+    user = await behind_alias(users, uri)
+    if user is not None:
+        return domains.aor(parse_uri(user))
+    auth = worker.authentication
+    if auth is None:
+        return aor
+    realm = auth.realm_of(request, uri)
+    domain = auth.domain_of(request, uri, realm)
+    found = await users.find(auth.question(unescape_user(uri.user), realm, domain))
+    return aor if found is None or found.state == FOUND else None
+
+
+def is_same_phone(old: Binding, new: Binding) -> bool:
+    """Whether a telephone with the same Contact wants to know the same again: it has restarted."""
+    return (
+        old.is_live(new.methods)
+        and host_in(old.received) == host_in(new.received)
+        and old.later.get(fields.EVENT) == new.later[fields.EVENT]
+        and old.later.get(fields.WATCHER) == new.later[fields.WATCHER]
+    )
+
+
+def is_about_users(request: Request) -> bool:
+    """Whether it is a SUBSCRIBE to what one of our users does, which ends here."""
+    return (
+        request.method == "SUBSCRIBE"
+        and event_of(request.message) in (fields.DIALOG, fields.PRESENCE)
+        and not (request.came_by_our_route or request.has_route)
+        and request.is_for_us
+        and len(request.uri.user) > 0
+    )
+
+
+def event_of(message: Message) -> bytes:
+    """The event package that a request is about."""
+    return event_in(message.header(EVENT) or b"")
+
+
+def is_within(message: Message, known: Binding, now: int) -> bool:
+    """Whether a request belongs to a subscription; what has ended it may be repeated."""
+    is_last = message.cseq <= known.cseq
+    return known.later.get(fields.TAG) == message.to_tag and (is_last or known.is_live(now))
+
+
+def is_colleague(worker: WorkerContext, user: Uri, home: bytes) -> bool:
+    """Whether somebody is a user of the same domain; where users are one by any name, of ours.
+
+    Who names our address with a port that is none of ours is not asked for a password.
+    """
+    domains = worker.registrar.rules.domains
+    own = domains.home_of(user.host)
+    is_one = own is not None and (not domains.apart or own == home)
+    return is_one and worker.identity.names_us(user)
+
+
+def seconds_wanted(message: Message) -> int:
+    """For how long to watch; 0: no longer."""
+    asked = (message.header(EXPIRES) or b"").strip()
+    return min(int(asked[:10]), LONGEST_S) if asked.isdigit() else LONGEST_S
+
+
+def watcher_of(request: Request, known: Binding | None, expires: int) -> Binding:
+    """What is kept of a SUBSCRIBE."""
+    message, worker = request.message, request.worker
+    listener: Address = worker.identity.listeners[request.listener]
+    watcher = Binding(target_of(message), message.call_id, message.cseq)
+    watcher.instance = name_of(message.call_id, message.from_tag)
+    watcher.received = caller_reached_at(message, request.source)
+    watcher.path = routes_to_caller(message)
+    if known is not None and message.to_tag:
+        watcher.path = known.path  # proxies need not say it again (RFC 3261 §12.2)
+        if not watcher.contact:
+            watcher.contact, watcher.received = known.contact, known.received
+    watcher.socket = listener.reach
+    watcher.expires = expires
+    watcher.methods = worker.wall if known is None else known.methods
+    watcher.later = {
+        fields.EVENT: message.header(EVENT) or b"dialog",
+        fields.TAG: message.to_tag or worker.signer.own_tag(message),
+        fields.WATCHED: message.to_uri,
+        fields.WATCHER: message.from_uri,
+        fields.ACCOUNT: worker.registrar.rules.domains.aor(parse_uri(message.from_uri)),
+    }
+    return watcher

@@ -1,0 +1,95 @@
+cimport cython
+
+from proxy.dialog.dialog cimport Dialog
+from proxy.dialog.ended_call cimport address_in
+from proxy.dialog.nat cimport caller_reached_at, reached_at, sender_reached_at
+from proxy.dialog.record cimport did_text, leg_string, string
+from proxy.dialog.route_set cimport target_of
+from proxy.dialog.rules cimport DialogRules
+from proxy.dialog.store cimport DialogStore
+from proxy.dialog.steps cimport description_kept
+from proxy.dialog.tracker cimport Tracker
+from proxy.dialog.validation cimport other_side, remote_target
+from proxy.registrar.domains cimport Domains
+from proxy.registrar.lookup cimport Target
+from proxy.features.dialog_tracking.cseq cimport name_refer, renumber, unshifted
+from proxy.core.branch cimport Branch, BranchUser
+from proxy.core.header_changes cimport HeaderChanges, contact_given
+from proxy.core.privacy cimport is_nobody
+from proxy.core.relay cimport Relay
+from proxy.core.loop_detection cimport first_branch
+from proxy.core.context cimport WorkerContext
+from proxy.shm.named_values cimport listed
+from proxy.shm.packed cimport get_u16, get_u32, get_u64
+from proxy.sip.address cimport Address
+from proxy.sip.message cimport Message
+from proxy.sip.uri cimport parse_uri
+from proxy.transaction.layer cimport Transaction
+
+cdef int FAILED, UNCONFIRMED, DELETED
+cdef int AT_ANSWERED, AT_FLAGS, AT_LEGS, AT_OWNER, AT_STATE
+cdef int FROM, RECORD_ROUTE, TO, VIA, LEG_ELSEWHERE, LEG_REACHED, REACHED
+cdef int SIGNED_FROM, WITHHELD_FROM
+cdef int AS_EVER, JOINT, LEG_DESCRIBED
+cdef unsigned int CALLER_DESCRIBED, DESCRIBED
+cdef bytes NOTHING
+
+
+@cython.final
+cdef class CallTracker:
+    cdef readonly WorkerContext worker
+    cdef readonly Tracker tracker
+    cdef public object joints
+    @cython.locals(rules=DialogRules, dialog=Dialog)
+    cdef int forwarded(self, Relay relay) except -1
+    @cython.locals(message=Message, source=Address, outer=Dialog, dialog=Dialog, came_with=bytes,
+                   reached=bytes, listener=Address, account=bytes)
+    cpdef bint begin(self, Relay relay, unsigned int flags, unsigned int lifetime,
+                     bytes tag) except *
+    @cython.locals(changes=HeaderChanges, dialog=Dialog, contact=bytes, uris=list)
+    cdef tell_changes(self, Relay relay)
+    @cython.locals(found=Dialog)
+    cpdef Dialog dialog_of(self, Relay relay)
+    @cython.locals(method=str, status=int)
+    cdef int follow(self, Relay relay, Dialog dialog) except -1
+    @cython.locals(dialog=Dialog)
+    cdef refused(self, Relay relay, int status)
+    @cython.locals(dialog=Dialog)
+    cdef sent(self, BranchUser fork)
+    @cython.locals(dialog=Dialog, store=DialogStore, found=bytes)
+    cdef bint is_elsewhere(self, Relay relay, bint heard, list unheard) except *
+    @cython.locals(relay=Relay, client=Transaction, dialog=Dialog, seen=Address, contact=bytes,
+                   listener=Address, socket=bytes, flags=int, aor=bytes)
+    cdef answered(self, BranchUser fork, int status, Message message, Branch branch)
+    cdef hung_up(self, Dialog dialog, unsigned int cseq, int status)
+    @cython.locals(dialog=Dialog, asking=bytes, asking_reached=bytes)
+    cdef refresh(self, Relay relay, bytes contact, bytes reached)
+    @cython.locals(found=Dialog)
+    cdef Dialog reopened(self, BranchUser fork)
+    @cython.locals(dialog=Dialog)
+    cdef let_go(self, BranchUser fork)
+    @cython.locals(relay=Relay, dialog=Dialog, status=int)
+    cdef failed(self, BranchUser fork, Branch chosen)
+    @cython.locals(dialog=Dialog)
+    cdef fell_silent(self, BranchUser fork, Branch branch, Message message)
+    @cython.locals(dialog=Dialog)
+    cdef bint passes(self, Relay relay) except -1
+    @cython.locals(dialog=Dialog)
+    cpdef acknowledged(self, Relay relay)
+    cdef Message as_asked(self, Message response)
+    cdef bint answers_other(self, Message response) except -1
+    @cython.locals(status=int, method=str, dialog=Dialog, ours=Address, reached=bytes)
+    cpdef passed_without_state(self, Message response, Address source, int listener)
+    @cython.locals(dialog=Dialog, contact=bytes, reached=bytes)
+    cdef passed_within(self, Message response, Address source)
+    @cython.locals(found=Dialog)
+    cdef Dialog set_up_by(self, Message response)
+    cpdef bint repair_route(self, Relay relay) except *
+
+@cython.locals(uri=bytes)
+cdef int said_in_from(Relay relay) except -1
+@cython.locals(uri=bytes, domains=Domains)
+cdef bint is_named_by_to(Relay relay, bytes aor) except -1
+cdef bint has_gone_far(Relay relay, Target target) except *
+@cython.locals(hidden=bytes)
+cdef bytes told_before(Dialog dialog)

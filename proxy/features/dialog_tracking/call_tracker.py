@@ -1,0 +1,551 @@
+"""Where requests and responses meet the calls they belong to.
+
+Whatever carries a call says so here: an INVITE that is sent on, a request inside a dialog, their
+answers, and what comes by without a transaction after a worker's death (R4).
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import cython
+
+from proxy.core.branch import Branch, BranchUser
+from proxy.core.context import WorkerContext
+from proxy.core.header_changes import contact_given
+from proxy.core.loop_detection import first_branch
+from proxy.core.privacy import is_nobody
+from proxy.core.reject_reasons import LONGEST, failure, way
+from proxy.core.relay import Relay
+from proxy.dialog.decoded import DialogRecord, decode
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.due import DESCRIBED
+from proxy.dialog.ended_call import address_in
+from proxy.dialog.layout import (
+    AT_ANSWERED,
+    AT_FLAGS,
+    AT_LEGS,
+    AT_OWNER,
+    AT_STATE,
+    CALLER_CERTIFIED,
+    CALLER_DESCRIBED,
+    JOINT,
+    LEG_DESCRIBED,
+    LEG_ELSEWHERE,
+    LEG_LOST,
+    LEG_REACHED,
+    REACHED,
+    SIGNED_FROM,
+    WITHHELD_FROM,
+)
+from proxy.dialog.nat import caller_reached_at, reached_at, sender_reached_at
+from proxy.dialog.numbering import count_on
+from proxy.dialog.record import did_text, leg_string, string
+from proxy.dialog.route_set import target_of
+from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.steps import description_kept
+from proxy.dialog.tracker import Tracker
+from proxy.dialog.validation import Validity, other_side, remote_target, validate
+from proxy.errors import BadMessage
+from proxy.features.dialog_tracking.cseq import name_refer, renumber, unshifted
+from proxy.features.dialog_tracking.unreplicated import with_unheard_callee
+from proxy.features.topology_hiding.glare import answer_for_both
+from proxy.registrar.lookup import Target
+from proxy.shm.named_values import listed
+from proxy.sip.address import Address
+from proxy.sip.header_ids import FROM, RECORD_ROUTE, TO, VIA
+from proxy.sip.headers import parse_name_addr, parse_via
+from proxy.sip.message import Message
+from proxy.sip.uri import parse_uri
+from proxy.subscriptions.user_calls import place_of
+
+if not cython.compiled:
+    from proxy.shm.words import get_u16, get_u32, get_u64
+
+UNCONFIRMED = int(DialogState.UNCONFIRMED)
+DELETED = int(DialogState.DELETED)
+NOTHING = b""
+FAILED = int(EndReason.FAILED)
+OUTLIVING = ("NOTIFY", "SUBSCRIBE", "REFER")
+AS_EVER = 1  # what joints say of a request that goes on as in any call
+
+
+def track(worker: WorkerContext, tracker: Tracker | None) -> None:
+    """Let a worker track calls; None: it does not."""
+    worker.dialogs = tracker
+    worker.calls = None if tracker is None else CallTracker(worker, tracker)
+
+
+class CallTracker:
+    """Hears what happens to the requests of one worker, and notes it in the calls they belong to.
+
+    A request's `relay.dialog` is what its INVITE sets up, or what it belongs to.
+    """
+
+    def __init__(self, worker: WorkerContext, tracker: Tracker) -> None:
+        self.worker = worker
+        self.tracker = tracker
+        self.joints: Any = None  # of calls whose ends are moved (proxy/features/b2bua)
+
+    # -- requests ---------------------------------------------------------------------------------
+
+    def forwarded(self, relay: Relay) -> int:
+        """A request is about to go on; 0, or the status to refuse it with."""
+        if len(relay.message.to_tag) > 0:
+            dialog = self.dialog_of(relay)
+            return 0 if dialog is None else self.follow(relay, dialog)
+        if not relay.invite or not relay.record_route:
+            return 0
+        rules = self.tracker.store.rules
+        if relay.dialog is None and not rules.automatic:
+            return 0
+        if self.begin(relay, 0, 0, NOTHING):
+            if relay.changes is not None:
+                self.tell_changes(relay)
+            return 0
+        return 503 if rules.refuse_when_full else 0
+
+    def begin(self, relay: Relay, flags: int, lifetime: int, tag: bytes) -> bool:
+        """Track what an initial INVITE will set up; False when there is no room."""
+        if relay.dialog is not None:  # a profile, an engine or a transfer has needed it before
+            if flags or lifetime or tag:
+                relay.dialog.change(partial(amend, flags=flags, lifetime=lifetime, tag=tag))
+            return True
+        message, source = relay.message, relay.source
+        if message.via_count > 1:
+            # a spiral: who saw the INVITE first tracks it, and what happens here is part of that
+            came_with = first_branch(relay)
+            outer = self.tracker.of_invite(message, came_with) if came_with else None
+            if outer is not None and outer.is_live:
+                relay.did = outer.did
+                return True
+        listener: Address = self.worker.identity.listeners[relay.listener]
+        reached = caller_reached_at(message, source)
+        if source.name and self.worker.protected.trusts(self.worker.gateways, source):
+            flags |= CALLER_CERTIFIED
+        account = relay.account
+        if account:
+            flags |= said_in_from(relay)
+            account = NOTHING if flags & SIGNED_FROM else listed([(b"account", account)])
+        elif self.worker.transfers:
+            flags |= CALLER_DESCRIBED
+        dialog = self.tracker.create(
+            message, listener.reach, flags, lifetime, source.reach, reached, tag, account
+        )
+        if dialog is None:
+            return False
+        relay.did = dialog.did
+        relay.dialog = dialog
+        return True
+
+    def tell_changes(self, relay: Relay) -> None:
+        """What the callee takes for the caller's own, where the policy has changed it."""
+        changes, dialog = relay.changes, relay.dialog
+        if changes is None or dialog is None:
+            return
+        contact = contact_given(changes, self.worker.identity)
+        uris = [
+            parse_name_addr(changes.given(header)).uri if header in relay.originals else NOTHING
+            for header in (FROM, TO)
+        ]
+        if contact or uris[0] or uris[1]:
+            dialog.sent_as(contact, uris[0], uris[1])
+
+    def dialog_of(self, relay: Relay) -> Dialog | None:
+        """What a request belongs to; None where none is known, or another than it says."""
+        if relay.dialog is None:
+            found = self.tracker.find(relay.message, relay.did)
+            if found is None and relay.did:
+                found = with_unheard_callee(self.tracker, relay)
+            relay.dialog = found
+        return relay.dialog
+
+    def follow(self, relay: Relay, dialog: Dialog) -> int:
+        """A request goes on inside its dialog; 481 for one that comes after the end.
+
+        Some still have to pass. A BYE may be the first that its receiver hears of the end: who sent
+        it on has died perhaps. And subscriptions outlive the call (RFC 5057 §4): the one that REFER
+        has made, above all.
+        """
+        if relay.hiding is not None and relay.hiding.stands_between:
+            answer_for_both(relay, dialog)
+        method = relay.message.method
+        if method == "NOTIFY" and dialog.leg >= 0:
+            name_refer(relay, dialog)
+        if get_u32(dialog.payload, AT_FLAGS) & JOINT and dialog.leg >= 0:
+            status: int = self.joints.follow(relay, dialog)
+            if status != AS_EVER:
+                return status
+        if method == "BYE":
+            dialog.asked_ms = dialog.store.wall_ms  # its answer decides what becomes of the call
+        elif method in OUTLIVING or dialog.is_live or not dialog.store.rules.refuse_late:
+            dialog.requested(relay.message)
+        else:
+            return 481
+        if dialog.leg >= 0:
+            renumber(relay, dialog)
+        return 0
+
+    def refused(self, relay: Relay, status: int) -> None:
+        """The policy has answered an INVITE that was to set up dialogs, or has dropped it."""
+        dialog = relay.dialog
+        if dialog is None or relay.message.to_tag:
+            return
+        dialog.failed(status)
+
+    # -- what a fork hears ------------------------------------------------------------------------
+
+    def sent(self, fork: BranchUser) -> None:
+        """A branch is called: the INVITE of a dialog to come is still being worked on."""
+        dialog = fork.relay.dialog
+        if dialog is not None and dialog.leg < 0:
+            dialog.keep()
+
+    def is_elsewhere(self, relay: Relay, heard: bool, unheard: list[Branch]) -> bool:
+        """Whether another node with our address has the answers to an INVITE.
+
+        It has been answered there. Or nobody has been `heard` here, and that node has heard the
+        latest news, or a phone that these `unheard` branches call as well.
+        """
+        dialog, store = relay.dialog, self.tracker.store
+        if dialog is None or dialog.leg >= 0 or not store.rules.anycast:
+            return False
+        found = store.read(dialog.key)[0]
+        if found is None or did_text(found) != dialog.did:
+            return False
+        if get_u64(found, AT_ANSWERED) > 0:
+            return True
+        if heard or found[AT_STATE] == UNCONFIRMED:
+            return False
+        if found[AT_STATE] == DELETED or get_u16(found, AT_OWNER) != store.rules.node:
+            return True
+        return rings_elsewhere(decode(dialog.key, found), unheard)
+
+    def take_over(self, invite: Message) -> None:
+        """Go on with an INVITE of a dead worker or node: what that has heard is not elsewhere."""
+        dialog = self.tracker.of_invite(invite, invite.branch)
+        if dialog is not None:
+            dialog.change(lose)
+
+    def answered(
+        self, fork: BranchUser, status: int, message: Message | None, branch: Branch
+    ) -> None:
+        """A response goes upstream that a dialog, or one to come, learns from.
+
+        No message: a 2xx to a request other than INVITE, of which the status says enough.
+        """
+        relay, client = fork.relay, branch.client
+        if message is None:
+            if relay.dialog is not None and relay.message.method == "BYE":
+                self.hung_up(relay.dialog, relay.message.cseq, status)
+            return
+        dialog = self.reopened(fork) if relay is None else relay.dialog
+        if dialog is None or client is None:
+            return
+        if dialog.leg >= 0 and message.cseq_method == "BYE":
+            self.hung_up(dialog, message.cseq, message.status)
+            return
+        seen = client.address
+        contact = NOTHING if fork.rewriter is None else fork.rewriter.contact
+        if dialog.leg < 0:
+            listener: Address = self.worker.identity.listeners[client.listener]
+            socket = listener.reach
+            flags = LEG_ELSEWHERE if has_gone_far(relay, branch.target) else 0
+            if message.status < 200:
+                dialog.provisional(message, socket, seen.reach, contact, branch.reached, flags)
+            else:
+                if flags or (  # billing needs the number, also if the caller named the gateway
+                    not branch.target.methods
+                    and relay is not None
+                    and self.worker.protected.contains(
+                        self.worker.identity, self.worker.gateways, seen
+                    )
+                ):
+                    dialog.told = way(relay, branch.target)
+                aor = branch.target.aor
+                if aor and relay is not None and not is_named_by_to(relay, aor):
+                    dialog.told = {**(dialog.told or {}), b"answered_by": aor}
+                if self.worker.transfers and not branch.target.methods:  # no phone of ours
+                    flags |= LEG_DESCRIBED
+                dialog.answered(message, socket, seen.reach, contact, branch.reached, flags)
+            if branch.number > fork.number:  # it went on with credentials, and a higher one
+                tag, sent = message.to_tag, branch.number
+                dialog.change(partial(count_on, tag=tag, number=fork.number, sent=sent))
+        if message.status < 200 or relay is None:
+            return
+        if dialog.leg >= 0:
+            self.refresh(relay, contact or target_of(message), branch.reached)
+            if get_u32(dialog.payload, AT_FLAGS) & JOINT:
+                self.joints.described(dialog, relay.message, message)
+        if not get_u32(dialog.payload, AT_FLAGS) & DESCRIBED:
+            return
+        if dialog.from_caller:
+            keep_descriptions(dialog, message.to_tag, relay.message, message)
+        else:
+            keep_descriptions(dialog, message.from_tag, message, relay.message)
+
+    def hung_up(self, dialog: Dialog, cseq: int, status: int) -> None:
+        """A BYE has its answer. The call may have been joined with another one meanwhile."""
+        if dialog.hung_up(cseq, status) and get_u32(dialog.payload, AT_FLAGS) & JOINT:
+            self.joints.end_partner(dialog)
+
+    def refresh(self, relay: Relay, contact: bytes, reached: bytes) -> None:
+        """In a dialog that is up, offer and answer have met: both sides may have moved."""
+        dialog = relay.dialog
+        if dialog is None:
+            return
+        asking = target_of(relay.message)
+        asking_reached = sender_reached_at(asking, relay.message, relay.source)
+        asking = contact_given(relay.changes, self.worker.identity) or asking
+        dialog.refreshed(asking, asking_reached, contact, reached)
+        if get_u32(dialog.payload, AT_FLAGS) & JOINT:
+            self.joints.refreshed(dialog, asking, asking_reached)
+
+    def let_go(self, fork: BranchUser) -> None:
+        """The first 2xx has gone: what is kept for 64*T1, in case of others, is but a name."""
+        dialog = fork.relay.dialog
+        if dialog is not None and dialog.leg < 0:
+            fork.dialog_key, fork.did = dialog.key, dialog.did
+
+    def reopened(self, fork: BranchUser) -> Dialog | None:
+        """The dialog of another 2xx to an INVITE, if its record is still that."""
+        found = self.tracker.open(fork.dialog_key) if fork.dialog_key else None
+        if found is None or found.did != fork.did:
+            return None
+        found.cancelled = fork.cancelled
+        return found
+
+    def failed(self, fork: BranchUser, chosen: Branch | None) -> None:
+        """What an INVITE was to set up will not come about; or a BYE has failed, at best so."""
+        relay = fork.relay
+        dialog = relay.dialog
+        if dialog is None:
+            return
+        if dialog.leg < 0:
+            if dialog.told is None and chosen is not None and not fork.cancelled:
+                dialog.told = failure(relay, chosen)
+            dialog.failed(fork.final_status)
+        elif relay.message.method == "BYE" and chosen is not None:
+            status = 408 if chosen.response is None else chosen.status
+            self.hung_up(dialog, relay.message.cseq, status)
+
+    def fell_silent(self, fork: BranchUser, branch: Branch, message: Message | None) -> None:
+        """One phone has declined, or is not called any more, while others ring or will.
+
+        Lamps have to know, and who picks up.
+        """
+        dialog = fork.relay.dialog
+        if dialog is None or dialog.leg >= 0 or not dialog.payload[AT_LEGS]:
+            return
+        store = dialog.store
+        if store.rules.anycast and message is None and not branch.heard:
+            found = store.read(dialog.key)[0]
+            if found is not None and rings_elsewhere(decode(dialog.key, found), [branch]):
+                return
+        tag = NOTHING if message is None else message.to_tag
+        phone, now_ms = phone_of(branch), store.wall_ms
+        dialog.change(partial(silence, tag=tag, phone=phone, now_ms=now_ms))
+
+    # -- without a transaction --------------------------------------------------------------------
+
+    def passes(self, relay: Relay) -> bool:
+        """An ACK or CANCEL is about to be sent on; False: it was for ourselves."""
+        dialog = self.dialog_of(relay)
+        if dialog is not None and dialog.leg >= 0:
+            if get_u32(dialog.payload, AT_FLAGS) & JOINT:
+                if self.joints.takes(relay, dialog):
+                    return False
+                if self.joints.passes(relay, dialog):
+                    return True
+            renumber(relay, dialog)
+        return True
+
+    def acknowledged(self, relay: Relay) -> None:
+        """An ACK has been sent on: that of a 2xx if it came by our Route, which an INVITE lacks."""
+        dialog = relay.dialog
+        if dialog is None:
+            return
+        dialog.acknowledged(len(relay.did) > 0)
+        if get_u32(dialog.payload, AT_FLAGS) & DESCRIBED and relay.message.body:  # an answer
+            if dialog.from_caller:
+                keep_descriptions(dialog, relay.message.to_tag, relay.message, None)
+            else:
+                keep_descriptions(dialog, relay.message.from_tag, None, relay.message)
+
+    def as_asked(self, response: Message) -> Message:
+        """A response with the number, and the names, that its request came with."""
+        if self.joints is not None and (crossed := self.joints.as_asked(response)) is not None:
+            message: Message = crossed
+            return message
+        return unshifted(self.tracker, response)
+
+    def answers_other(self, response: Message) -> bool:
+        """An answer to a request of ours, of which nothing is known here: whether others get it."""
+        return self.joints is not None and self.joints.brings_on(response)
+
+    def passed_without_state(self, response: Message, source: Address, listener: int) -> None:
+        """A response to an INVITE, UPDATE or BYE has been sent on."""
+        status = response.status
+        method = response.cseq_method
+        if status == 100 or method not in ("INVITE", "UPDATE", "BYE"):
+            return
+        dialog = self.set_up_by(response) if method == "INVITE" else None
+        if dialog is None:
+            self.passed_within(response, source)
+            return
+        ours: Address = self.worker.identity.listeners[listener]
+        reached = reached_at(target_of(response), NOTHING, source)
+        if status < 200:
+            dialog.provisional(response, ours.reach, source.reach, NOTHING, reached)
+        elif status < 300:
+            dialog.answered(response, ours.reach, source.reach, NOTHING, reached)
+        else:
+            dialog.cancelled = status == 487  # who has seen the CANCEL is dead
+            dialog.told = {b"phrase": response.reason[:LONGEST]}
+            dialog.failed(status)
+
+    def passed_within(self, response: Message, source: Address) -> None:
+        """The same, of a request inside a dialog."""
+        dialog = self.tracker.find(response)
+        if dialog is None or response.status < 200:
+            return
+        if response.cseq_method == "BYE":
+            self.hung_up(dialog, response.cseq, response.status)
+        elif response.status < 300:
+            contact = target_of(response)
+            reached = reached_at(contact, told_before(dialog), source)
+            dialog.refreshed(NOTHING, NOTHING, contact, reached)
+
+    def set_up_by(self, response: Message) -> Dialog | None:
+        """The dialog that a response belongs to, if to the INVITE of one."""
+        below = parse_via(response.values(VIA)[1])
+        found = self.tracker.of_invite(response, below.branch)
+        if found is None:
+            for value in response.values(RECORD_ROUTE):
+                did = parse_uri(parse_name_addr(value).uri).param(b"did")
+                if did and found is None:
+                    found = self.tracker.of_invite(response, NOTHING, did)
+        return found
+
+    # -- what a policy asks -----------------------------------------------------------------------
+
+    def validity(self, relay: Relay) -> Validity:
+        """Whether a request is what its sender may send in its dialog."""
+        dialog = self.dialog_of(relay)
+        if dialog is None or not relay.message.to_tag:
+            return Validity.NO_DIALOG
+        return validate(dialog, relay.message, relay.request_uri, relay.routes())
+
+    def repair_route(self, relay: Relay) -> bool:
+        """Give a request the Request-URI and Route that its dialog has; False without one."""
+        dialog = self.dialog_of(relay)
+        if dialog is None or not relay.message.to_tag:
+            return False
+        target, routes = other_side(dialog)
+        if not target:
+            return False
+        relay.request_uri = target
+        relay.left = routes
+        relay.drop_last = True  # whatever stands there: it is written anew
+        relay.loop = -1
+        return True
+
+
+def amend(record: DialogRecord, flags: int, lifetime: int, tag: bytes) -> bool:
+    """Add what a policy wants of a call to a record that has begun without it."""
+    before = record.flags, record.lifetime, record.sharing_tag
+    wanted = record.flags | flags, lifetime or record.lifetime, tag or record.sharing_tag
+    record.flags, record.lifetime, record.sharing_tag = wanted
+    return wanted != before
+
+
+def said_in_from(relay: Relay) -> int:
+    """Whether From names the account whose password was right, or nobody, as flags."""
+    uri = relay.message.from_uri
+    if address_in(uri) == relay.account:
+        return SIGNED_FROM
+    return WITHHELD_FROM if is_nobody(parse_uri(uri)) else 0
+
+
+def is_named_by_to(relay: Relay, aor: bytes) -> bool:
+    """Return True if To names this AoR, so that the record need not store it."""
+    uri = relay.message.to_uri
+    if len(uri) == len(aor) + 4 and uri.endswith(aor):
+        return True
+    domains = relay.worker.registrar.rules.domains
+    try:
+        return domains.aor(parse_uri(uri)) == aor
+    except BadMessage:
+        return False
+
+
+def has_gone_far(relay: Relay | None, target: Target) -> bool:
+    """Whether a call went by a gateway, or to another address than it came for."""
+    if relay is None or relay.brought is not None:
+        return relay is not None
+    return target.methods == 0 and target.uri != relay.message.request_uri
+
+
+def told_before(dialog: Dialog) -> bytes:
+    """The Contact that the other side had until now, if it is not to be reached there."""
+    if dialog.from_caller:
+        hidden = leg_string(dialog.payload, dialog.leg, LEG_REACHED)
+    else:
+        hidden = string(dialog.payload, REACHED)
+    return remote_target(dialog) if hidden else NOTHING
+
+
+def phone_of(branch: Branch) -> tuple[bytes, bytes]:
+    """A phone as the legs of a call know it: its contact, and where it was called."""
+    client = branch.client
+    return place_of(branch.target.uri), NOTHING if client is None else client.address.reach
+
+
+def rings_elsewhere(record: DialogRecord, unheard: list[Branch]) -> bool:
+    """Whether one of these branches has reached a phone that rings for another node."""
+    phones = [phone_of(branch) for branch in unheard]
+    return any(
+        leg.state == DialogState.EARLY
+        and not leg.flags & LEG_LOST
+        and (place_of(leg.contact), leg.destination) in phones
+        for leg in record.callees
+    )
+
+
+def lose(record: DialogRecord) -> bool:
+    """Note that whoever has heard the phones ring is dead."""
+    for leg in record.callees:
+        leg.flags |= LEG_LOST
+    return True
+
+
+def silence(record: DialogRecord, tag: bytes, phone: tuple[bytes, bytes], now_ms: int) -> bool:
+    """End what rings under a tag, or at a phone: a contact, and where that was called."""
+    ringing = [leg for leg in record.callees if leg.state == DialogState.EARLY]
+    over = [
+        leg
+        for leg in ringing
+        if leg.tag == tag or (place_of(leg.contact), leg.destination) == phone
+    ]
+    for leg in over:
+        leg.state, leg.ended_ms, leg.end_reason = DialogState.DELETED, now_ms, FAILED
+    return len(over) > 0
+
+
+def keep_descriptions(
+    dialog: Dialog, tag: bytes, caller: Message | None, callee: Message | None
+) -> None:
+    """Remember what the sides have said in a dialog whose sides get re-INVITEs."""
+    of_caller = b"" if caller is None else description_kept(caller)
+    of_callee = b"" if callee is None else description_kept(callee)
+
+    def edit(record: DialogRecord) -> bool:
+        leg = record.callee(tag)
+        if leg is None or not (of_caller or of_callee):
+            return False
+        record.caller.sdp = of_caller or record.caller.sdp
+        leg.sdp = of_callee or leg.sdp
+        return True
+
+    dialog.change(edit)

@@ -1,0 +1,64 @@
+"""Calls that another node has set up, and of whose answer it has not told, or not yet.
+
+An ACK to a 2xx, or a BYE, says that there was an answer. It comes by a Route that we have signed
+for this call, so its sender belongs to it. Where nothing at all is known of the call, what has
+become of it is remembered until the other node has told.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.record import key_of
+from proxy.dialog.states import DialogState
+from proxy.dialog.untold import untold_call
+from proxy.limits.bounds import DIALOG_LEGS
+
+if TYPE_CHECKING:
+    from proxy.core.relay import Relay
+    from proxy.dialog.dialog import Dialog
+    from proxy.dialog.tracker import Tracker
+
+
+def with_unheard_callee(tracker: Tracker, relay: Relay) -> Dialog | None:
+    """The call that a request names by its did, with the callee that nobody here has heard of."""
+    message, did = relay.message, relay.did
+    if not did or not message.to_tag or message.method not in ("ACK", "BYE"):
+        return None
+    for caller, callee in ((message.from_tag, message.to_tag), (message.to_tag, message.from_tag)):
+        key = key_of(message.call_id, caller)
+        for place in (key, key + b"\0" + did):
+            call = tracker.open(place)
+            if call is not None and call.did == did and call.is_live:
+                seen = callee_of(relay, callee, caller == message.from_tag)
+                call.change(partial(add, seen=seen))
+                return tracker.find(message, did)
+    return awaited(tracker, relay) if tracker.store.rules.replicated else None
+
+
+def awaited(tracker: Tracker, relay: Relay) -> Dialog:
+    """A call in place of the one that another node has yet to tell of."""
+    message = relay.message
+    tags = message.from_tag, message.to_tag
+    caller, callee = tags if relay.from_caller else tags[::-1]
+    return untold_call(tracker.store, message.call_id, caller, callee, relay.from_caller, relay.did)
+
+
+def callee_of(relay: Relay, tag: bytes, by_caller: bool) -> Leg:
+    """What a request says of the callee: one of the caller's has its address and route set."""
+    leg = Leg(tag, state=DialogState.EARLY)
+    if by_caller:
+        leg.contact, leg.routes = relay.request_uri, b",".join(relay.routes())
+        leg.reached = relay.other_side(leg.contact) if relay.tokens else b""
+    return leg
+
+
+def add(record: DialogRecord, seen: Leg) -> bool:
+    """Put a callee that rings into a record."""
+    if len(record.callees) >= DIALOG_LEGS or record.callee(seen.tag) is not None:
+        return False
+    seen.caller_cseq, seen.socket = record.invite_cseq, record.caller.socket
+    record.callees.append(seen)
+    return True

@@ -1,0 +1,1 @@
+"""Gateway sets: load balancing, failover, trunk authentication and health checks."""

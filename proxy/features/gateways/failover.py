@@ -1,0 +1,507 @@
+"""Where requests meet gateways: `relay_to` brings one to a set, and goes on when a gateway fails.
+
+The next gateway gets only what the one before could not carry: no answer of any kind, or 408, 500,
+502, 503 and 504. A call that has rung, or whose caller has hung up, is for nobody else.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from proxy.core.branch import Branch
+from proxy.core.branch_states import FINAL
+from proxy.core.context import WorkerContext
+from proxy.core.fork import Fork
+from proxy.core.pending import rounded
+from proxy.dialog.profiles import GATEWAY, MOST_PLACES, place_of
+from proxy.dialog.refusers import NO_GATEWAY
+from proxy.features.gateways.trunk_auth import GatewayLogin, refuse
+from proxy.features.toll_fraud.protected import host_in
+from proxy.gateways import health
+from proxy.gateways.choice import Selection
+from proxy.gateways.gateway import Gateway, GatewaySet, counted_as
+from proxy.gateways.routes import Router, Routes
+from proxy.gateways.sources import GatewaySources
+from proxy.registrar.lookup import Target
+from proxy.shm.gateway_table import (
+    ANSWERED,
+    DOWN,
+    FULL,
+    RANG,
+    RESIZED,
+    RING_MS,
+    TOO_FAST,
+    TRIED,
+    UNHEARD,
+    GatewayTable,
+)
+from proxy.sip.message import Message
+from proxy.sip.uri import Uri
+from proxy.transaction.timers import Timed
+
+if TYPE_CHECKING:
+    from proxy.api.request import Request
+
+PROFILE = GATEWAY.decode()
+ROUTED = ""  # in the place of a set: what leads by prefix
+TRY_NEXT = frozenset({408, 500, 502, 503, 504})
+NO_ANSWER = b"no answer"
+NO_ADDRESS = b"no address"
+UNREACHABLE = b"unreachable"
+UNAVAILABLE = 503
+NOT_FOUND = 404
+NO_DIALOG = 481
+# For places that other nodes have and do not need. Shorter than the time until 100 Trying: a caller
+# who has none yet repeats its INVITE, should this worker die meanwhile.
+SHARE_WAIT_S = 0.1
+COUNTED_MS = 200  # between two counts of a gateway's calls, to find out who is free
+
+
+class Load:
+    """The calls of a gateway as they were counted last, and those brought to it since."""
+
+    __slots__ = ("calls", "counted_ms")
+
+    def __init__(self, calls: int, counted_ms: int) -> None:
+        self.calls = calls
+        self.counted_ms = counted_ms
+
+
+class Patience(NamedTuple):
+    """How long the gateways of a set are waited for before the next one is tried."""
+
+    silence: float = 4.0  # seconds for a first sign of life
+    ringing_within: float = 0.0  # seconds until it rings; 0: any number
+    next_after_183: bool = False  # a 183 does not say that it rings
+
+
+class Ringing(Timed):
+    """Has the next gateway tried when one does not ring in time, if another may take the call."""
+
+    def __init__(self, context: Fork, seconds: float, others: Callable[[], bool]) -> None:
+        self.context = context
+        self.target = context.branches[-1].target
+        self.seconds = seconds
+        self.others = others
+        self.over = False
+        self.watch(context.worker.now)
+
+    def watch(self, now: float) -> None:
+        """Look again after the time that each address of the gateway has."""
+        self.watched = towards(self.context, self.target)[-1]
+        self.context.worker.layer.timers.start(now, rounded(self.seconds), self, 0)
+
+    def fire(self, timer: int, now: float) -> None:
+        """The time is over; who rings goes on ringing."""
+        branch = towards(self.context, self.target)[-1]
+        if branch is not self.watched:  # the address before was silent
+            self.watch(now)
+            return
+        if branch.state == FINAL or branch.written_off or branch.rang_at or not self.others():
+            return
+        self.over = True
+        self.context.fall_silent(branch, now)  # the policy goes on meanwhile, if that was all
+        if towards(self.context, self.target)[-1] is not branch:
+            self.over = False
+            self.watch(now)
+
+
+class Gateways:
+    """The sets of one worker, and what all processes know of their members."""
+
+    def __init__(
+        self,
+        sets: dict[str, GatewaySet],
+        table: GatewayTable,
+        uniform: Callable[[], float],
+        router: Router | None = None,
+    ) -> None:
+        self.sets = sets
+        self.table = table
+        self.uniform = uniform
+        self.router = router
+        self.patience: dict[str, Patience] = {}  # by set of the configuration, and under ROUTED
+        self._by_name = {each.name: each for group in sets.values() for each in group.members}
+        self.sources = GatewaySources()
+        uris = {each.uri for group in sets.values() for each in group.members}
+        self.host_names = frozenset(map(host_in, uris))  # as configured, before any DNS lookup
+        self.loads: dict[tuple[int, str], Load] = {}
+        self._able: dict[tuple[int, str], GatewaySet] = {}
+
+    def take_patience(self, sets: Mapping[str, Any]) -> None:
+        """What the configuration says of how long its sets are waited for."""
+        for title, each in sets.items():
+            patience = Patience(each.silence, each.ringing_within, each.next_after_183)
+            self.patience[title] = patience
+            if each.table == "dr_gateways":
+                self.patience[ROUTED] = patience
+
+    def named(self, name: str) -> GatewaySet:
+        """A set by its name; a group that its table has not, or not yet, is an empty one."""
+        found = self.sets.get(name)
+        title, _, group = name.partition(":")
+        if found is None and group and title in self.patience and title not in self.sets:
+            return GatewaySet([], 0)
+        if found is None:
+            raise ValueError(f"there is no [gateways.{name}]")
+        return found
+
+    def able(self, members: GatewaySet, resource: str) -> GatewaySet:
+        """Those of a set that have a resource, each with as many calls as it has of that."""
+        found = self._able.get((id(members), resource))
+        if found is None:
+            made = [
+                Gateway(each.entry._replace(calls=calls[resource]), each.row, each.keeps_uri)
+                for each, calls in ((each, each.entry.resources) for each in members.members)
+                if resource in calls
+            ]
+            found = GatewaySet(made, members.order, members.by_turns)
+            self._able[id(members), resource] = found
+        return found
+
+    def select(
+        self, members: GatewaySet, worker: WorkerContext, key: str | bytes | None, resource: str
+    ) -> Selection:
+        """One request's way through a set."""
+        calls = partial(self.calls_on, worker, resource)
+        key = key.encode() if isinstance(key, str) else key
+        return Selection(members, self.table, self.uniform, calls, worker.wall_ms, key)
+
+    def calls_on(self, worker: WorkerContext, resource: str, gateway: Gateway) -> int:
+        """About how many calls a gateway has: that decides who is free, not who is full."""
+        load = self.loads.get((gateway.row, resource))
+        if load is None or not 0 <= worker.wall_ms - load.counted_ms < COUNTED_MS:
+            load = Load(calls_on(worker, gateway, resource), worker.wall_ms)
+            self.loads[gateway.row, resource] = load
+        return load.calls
+
+    def gateway(self, name: str) -> Gateway | None:
+        """A gateway by its name."""
+        return self._by_name.get(name)
+
+
+class Tried:
+    """What has become of a request that was brought to a set of gateways."""
+
+    def __init__(self, resource: str = "") -> None:
+        self.resource = resource  # that the call needs; "": whatever gateways have
+        self.status = UNAVAILABLE  # as a relay has it
+        self.response: Message | None = None  # the best failure
+        self.gateway: Gateway | None = None  # who has taken it
+        self.tried: list[Gateway] = []
+        self.attempts: list[tuple[Gateway, Branch]] = []
+
+    def take_best(self, context: Fork) -> None:
+        """The best failure of all that were tried."""
+        first = context.branches.index(self.attempts[0][1])
+        self.status = context.best_status(first)
+        self.response = context.chosen(first).response
+
+    def taker(self, context: Fork) -> Gateway:
+        """The gateway that has answered with success."""
+        for gateway, branch in self.attempts:
+            if 200 <= decisive(context, branch.target).status < 300:
+                return gateway
+        return self.tried[-1]
+
+    def __repr__(self) -> str:
+        return f"<Way {self.status} gateway={self.gateway} tried={self.tried}>"
+
+
+async def relay_to(
+    request: Request,
+    where: str | Routes,
+    key: str | bytes | None,
+    at_most: int,
+    try_next: Collection[int],
+    timeout: float | None,
+    silence: float | None,
+    resource: str = "",
+) -> Tried:
+    """Bring a request to a set, one gateway after the other, until one has taken it."""
+    worker = request.worker
+    gateways: Gateways | None = worker.gateways
+    if gateways is None:
+        raise RuntimeError("this node has no gateways")
+    if request.in_dialog:
+        return await along_the_route(request, timeout, silence)
+    if resource and isinstance(where, Routes):
+        raise ValueError("gateways of dr_rules have no resources")
+    members = where if isinstance(where, Routes) else gateways.named(where)
+    if resource and not isinstance(members, Routes):
+        members = gateways.able(members, resource)
+    selection = gateways.select(members, worker, key, resource)
+    title = ROUTED if isinstance(where, Routes) else where.partition(":")[0]
+    patience = gateways.patience.get(title, Patience())
+    if silence is not None:
+        patience = patience._replace(silence=silence)
+    way = Tried(resource)
+
+    def others() -> bool:
+        """Whether there is somebody to go on to."""
+        if at_most and len(way.tried) >= at_most:
+            return False
+        return any(
+            each not in selection.seen and has_room(request, each, resource)
+            for each in members.members
+        )
+
+    may_wait = True
+    while not request.answered and not request.cancelled:
+        gateway = selection.next(worker.wall_ms)
+        if gateway is None and not way.tried and may_wait and is_short(request, members, resource):
+            may_wait = False
+            await request.sleep(SHARE_WAIT_S)
+            selection = gateways.select(members, worker, key, resource)
+            continue
+        if gateway is None or (at_most and len(way.tried) >= at_most):
+            break
+        if not enter(request, gateway, resource):
+            continue
+        way.tried.append(gateway)
+        if not await bring(request, gateway, way, try_next, timeout, patience, others):
+            break
+    if not way.tried:
+        request.unplaced = UNAVAILABLE if members.members else NOT_FOUND
+        request.refuser = NO_GATEWAY
+    return way
+
+
+async def along_the_route(request: Request, timeout: float | None, silence: float | None) -> Tried:
+    """A request inside a dialog goes where its dialog goes, whatever set the policy names."""
+    way = Tried()
+    if request.came_by_our_route:
+        outcome = await request.relay(None, timeout, silence)
+        way.status, way.response = outcome.status, outcome.response
+    else:
+        way.status = request.unplaced = NO_DIALOG
+    return way
+
+
+async def bring(
+    request: Request,
+    gateway: Gateway,
+    way: Tried,
+    try_next: Collection[int],
+    timeout: float | None,
+    patience: Patience,
+    others: Callable[[], bool],
+) -> bool:
+    """Send a request to one gateway, again with our login if it wants one.
+
+    True when it has failed in a way that lets the next one have it.
+    """
+    worker = request.worker
+    health.try_down(worker.gateways.table, gateway.row, worker.wall_ms)
+    started = worker.now
+    number = worker.emergency.dialled(request.uri)
+    as_dialled = worker.emergency.is_number(number)
+    target = gateway.target(request.relaying.request_uri, number, as_dialled)
+    relaying = request.relaying
+    relaying.brought = [*(relaying.brought or ()), (target, gateway.name.encode())]
+    login = GatewayLogin(request.relaying, gateway, target)
+    ringing: Ringing | None = None
+    while True:
+        relayed = request.relay([target], timeout, patience.silence)
+        context = request.context
+        if context is None or request.answered or request.dropped:  # before it could be sent
+            way.status = relayed.status
+            return False
+        way.attempts.append((gateway, context.branches[-1]))
+        context.unheeded = 183 if patience.next_after_183 else 0
+        if ringing is not None:  # with our login, in the time that it had without
+            ringing.watched = context.branches[-1]
+        elif patience.ringing_within and request.method == "INVITE":
+            ringing = Ringing(context, patience.ringing_within, others)
+        outcome = await relayed
+        branch = decisive(context, target)
+        way.status, way.response = outcome.status, outcome.response
+        if outcome.status >= 300:
+            way.take_best(context)
+        is_asked = login.is_asked(branch)
+        if is_asked and login.answers(branch):
+            continue
+        login.withdraw()
+        note(request, gateway, branch, started)
+        if is_asked:
+            refuse(worker, gateway, branch)
+            way.take_best(context)
+        if not 200 <= outcome.status < 300:
+            leave(request, gateway, way.resource)
+            waited_enough = ringing is not None and ringing.over
+            return waited_enough or (not branch.rang_at and branch.status in try_next)
+        way.gateway = way.taker(context)
+        if way.gateway is not gateway:  # an answer that came late
+            leave(request, gateway, way.resource)
+            enter(request, way.gateway, way.resource, False)
+        return False
+
+
+def towards(context: Fork, target: Target) -> list[Branch]:
+    """The branches to a gateway, one for each of its addresses, the latest last."""
+    return [each for each in context.branches if each.target is target]
+
+
+def decisive(context: Fork, target: Target) -> Branch:
+    """The branch that says what a gateway has made of a request, whichever addresses are dead."""
+    tried = towards(context, target)
+    return next((each for each in tried if 200 <= each.status < 300), tried[-1])
+
+
+def find_routes(worker: WorkerContext, number: str, caller: Uri, group: int | None) -> Routes:
+    """The gateways for a number, by the tables of dynamic routing."""
+    gateways: Gateways | None = worker.gateways
+    if gateways is None or gateways.router is None:
+        raise RuntimeError('no [gateways] have table = "dr_gateways", or it is not read yet')
+    router = gateways.router
+    if group is None:
+        user, host = (part.decode("utf-8", "replace") for part in (caller.user, caller.host))
+        group = router.group_of(user, host)
+    return router.routes(number, group, gateways.uniform)
+
+
+# -- places on a gateway ------------------------------------------------------------------------
+
+
+def calls_on(worker: WorkerContext, gateway: Gateway, resource: str) -> int:
+    """How many calls a gateway has, or of those that need a resource."""
+    if worker.dialogs is None:
+        return 0
+    name = counted_as(gateway.name, resource).encode()
+    return worker.dialogs.store.profiles.size(GATEWAY, name, worker.wall)
+
+
+def row_of(table: GatewayTable, gateway: Gateway, resource: str) -> int:
+    """Where the table has the capacity of a gateway, or of a resource; -1: nowhere."""
+    return table.find(counted_as(gateway.name, resource).encode()) if resource else gateway.row
+
+
+def most_calls(table: GatewayTable, gateway: Gateway, resource: str) -> int | None:
+    """How many calls a gateway takes; None: any number."""
+    row = row_of(table, gateway, resource)
+    resized = table.get(row, RESIZED) if row >= 0 else 0
+    return resized - 1 if resized else gateway.calls or None
+
+
+def has_room(request: Request, gateway: Gateway, resource: str) -> bool:
+    """Whether a gateway is likely to take one call more."""
+    worker, table = request.worker, request.worker.gateways.table
+    if table.is_disabled(gateway.row) or not table.is_ready(gateway.row, worker.wall_ms):
+        return False
+    limit = most_calls(table, gateway, resource)
+    return limit is None or request.is_emergency or calls_on(worker, gateway, resource) < limit
+
+
+def is_short(request: Request, members: GatewaySet, resource: str) -> bool:
+    """Whether a gateway has room for a call, but this node's share of it is used up."""
+    worker = request.worker
+    if worker.dialogs is None:
+        return False
+    profiles, table = worker.dialogs.store.profiles, worker.gateways.table
+    for gateway in members.members if profiles.divided else ():
+        limit = most_calls(table, gateway, resource)
+        if limit is None or table.is_disabled(gateway.row):
+            continue
+        if calls_on(worker, gateway, resource) >= limit:
+            continue
+        place = place_of(counted_as(gateway.name, resource).encode())
+        if profiles.table.size(place, worker.wall) >= MOST_PLACES:
+            return True
+    return False
+
+
+def enter(request: Request, gateway: Gateway, resource: str, limited: bool = True) -> bool:
+    """Take a place on a gateway; False when it has as many calls, or new ones, as it may.
+
+    An emergency call always gets one.
+    """
+    worker = request.worker
+    table: GatewayTable = worker.gateways.table
+    if request.method != "INVITE":
+        return True
+    limited = limited and not request.is_emergency
+    if worker.dialogs is not None:
+        limit = most_calls(table, gateway, resource) if limited else None
+        name = counted_as(gateway.name, resource)
+        if not request.join_profile(PROFILE, name, limit) and limit is not None:
+            for row in {gateway.row, row_of(table, gateway, resource)} - {-1}:
+                table.add(row, FULL)
+            return False
+        if resource:  # it is one of all its calls as well
+            request.join_profile(PROFILE, gateway.name, None)
+    if limited and gateway.per_second and worker.pipes is not None:
+        pipe = f"{PROFILE}:{gateway.name}"
+        if not worker.pipes.check(pipe, gateway.per_second, "SECOND", worker.now):
+            leave(request, gateway, resource)
+            table.add(gateway.row, TOO_FAST)
+            return False
+    load = worker.gateways.loads.get((gateway.row, resource))
+    if load is not None:
+        load.calls += 1
+    return True
+
+
+def leave(request: Request, gateway: Gateway, resource: str) -> None:
+    """Give the place on a gateway back."""
+    if request.method == "INVITE" and request.worker.dialogs is not None:
+        for name in {gateway.name, counted_as(gateway.name, resource)}:
+            request.leave_profile(PROFILE, name)
+
+
+# -- what is learnt from a request ----------------------------------------------------------------
+
+
+def note(request: Request, gateway: Gateway, branch: Branch, started: float) -> None:
+    """What a gateway has made of a request says how it is, and counts."""
+    worker = request.worker
+    table: GatewayTable = worker.gateways.table
+    row, status, response = gateway.row, branch.status, branch.response
+    now_ms, wall_ms = int(worker.now * 1_000), worker.wall_ms
+    if request.method == "INVITE":
+        count(table, row, branch, started, worker.now)
+    if 200 <= status < 300 or (response is not None and status != UNAVAILABLE) or branch.heard:
+        turned = health.heard(table, row, now_ms, wall_ms)
+    elif response is not None:
+        turned = health.missed(table, row, b"503 " + response.reason, wall_ms)
+    elif request.cancelled:
+        return  # the caller had less patience than we
+    else:
+        table.add(row, UNHEARD)
+        turned = health.missed(table, row, why(branch), wall_ms)
+    if response is not None and status == UNAVAILABLE:
+        for value in response.named(b"Retry-After"):
+            health.rest(table, row, health.retry_after(value), wall_ms)
+    if turned:
+        tell(worker, gateway)
+
+
+def count(table: GatewayTable, row: int, branch: Branch, started: float, now: float) -> None:
+    """Count a call by how it has gone."""
+    answered = 200 <= branch.status < 300
+    table.add(row, TRIED)
+    if answered:
+        table.add(row, ANSWERED)
+    elif branch.response is not None:
+        table.add_code(row, branch.status)
+    if branch.rang_at or answered:
+        table.add(row, RANG)
+        table.add(row, RING_MS, int(((branch.rang_at or now) - started) * 1_000))
+
+
+def why(branch: Branch) -> bytes:
+    """Why a gateway has not answered."""
+    if branch.status != UNAVAILABLE:
+        return NO_ANSWER
+    return UNREACHABLE if branch.address is not None or branch.addresses else NO_ADDRESS
+
+
+def tell(worker: WorkerContext, gateway: Gateway) -> None:
+    """Say in the log that a gateway has gone down, or is back."""
+    table: GatewayTable = worker.gateways.table
+    if table.get(gateway.row, DOWN):
+        reason = table.reason(gateway.row)
+        worker.log.warning("gateway is down", gateway=gateway.name, reason=reason)
+    else:
+        worker.log.warning("gateway is up again", gateway=gateway.name)

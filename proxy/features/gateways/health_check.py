@@ -1,0 +1,98 @@
+"""OPTIONS to gateways: whether they are alive while no call tells."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from proxy.constants import ALLOW
+from proxy.core.client_request import ClientRequest
+from proxy.core.context import WorkerContext
+from proxy.features.gateways.failover import NO_ADDRESS, NO_ANSWER, UNAVAILABLE, Gateways, tell
+from proxy.gateways import health
+from proxy.gateways.gateway import Gateway
+from proxy.sip.address import Address
+from proxy.transaction.timers import Timed
+
+SILENCE = 2.0  # seconds after which an OPTIONS counts as lost
+
+
+class Prober:
+    """Sends the probes that the timekeeper asks for; a message is the Call-ID and the gateway."""
+
+    def __init__(self, worker: WorkerContext) -> None:
+        self.worker = worker
+
+    def ask(self, data: bytes) -> None:
+        """Send an OPTIONS to a gateway."""
+        call_id, _, name = data.partition(b"\0")
+        gateways: Gateways | None = self.worker.gateways
+        gateway = None if gateways is None else gateways.gateway(name.decode())
+        if gateway is None:
+            return
+        Probe(self.worker, gateway.name, call_id).send(gateway)
+
+
+class Probe(Timed):
+    """One OPTIONS, and another for each further address while none lives; it is noted once."""
+
+    def __init__(self, worker: WorkerContext, name: str, call_id: bytes) -> None:
+        self.worker = worker
+        self.name = name
+        self.call_id = call_id
+        self.done = False
+        self.request: ClientRequest | None = None
+
+    def send(self, gateway: Gateway, places: tuple[Address, ...] = (), turn: int = 0) -> None:
+        """Ask, and wait no longer than for SILENCE."""
+        build = partial(options, gateway.uri, self.call_id)
+        name, report = b"%b %d" % (self.call_id, turn), partial(self.note, turn)
+        self.request = ClientRequest(self.worker, "OPTIONS", name, build, report)
+        self.request.places, self.request.turn = places, turn
+        self.worker.layer.timers.start(self.worker.now, SILENCE, self, turn)
+        self.request.send_to(gateway.uri, gateway.socket, gateway.our_name)
+
+    def fire(self, timer: int, now: float) -> None:
+        """Nothing has come."""
+        self.note(timer, 0)
+
+    def note(self, turn: int, status: int) -> None:
+        """What one address says of the gateway; 408 and 503 may be our own words for silence."""
+        gateways: Gateways | None = self.worker.gateways
+        gateway = None if gateways is None else gateways.gateway(self.name)
+        request = self.request
+        if gateways is None or gateway is None or request is None:
+            return
+        if self.done or turn != request.turn:
+            return
+        is_alive = status not in (0, UNAVAILABLE)
+        if not is_alive and turn + 1 < len(request.places):  # as a call would (RFC 3263 §4.3)
+            self.send(gateway, request.places, turn + 1)
+            return
+        self.done = True
+        now_ms, wall_ms = int(self.worker.now * 1_000), self.worker.wall_ms
+        if is_alive:
+            turned = health.heard(gateways.table, gateway.row, now_ms, wall_ms, True)
+        else:
+            reason = NO_ANSWER if request.client is not None or not status else NO_ADDRESS
+            turned = health.missed(gateways.table, gateway.row, reason, wall_ms, True)
+        if turned:
+            tell(self.worker, gateway)
+
+
+def options(uri: bytes, call_id: bytes, method: str, via: bytes, here: bytes) -> bytes:
+    """The datagram of a probe."""
+    return (
+        b"%b %b SIP/2.0\r\n%bMax-Forwards: 70\r\nFrom: <sip:probe@%b>;tag=%b\r\nTo: <%b>\r\n"
+        b"Call-ID: %b\r\nCSeq: 1 %b\r\nContact: <sip:%b>\r\n%bContent-Length: 0\r\n\r\n"
+    ) % (
+        method.encode(),
+        uri,
+        via,
+        here.partition(b";")[0],
+        call_id.partition(b"@")[0],
+        uri,
+        call_id,
+        method.encode(),
+        here,
+        ALLOW,
+    )

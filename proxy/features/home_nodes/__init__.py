@@ -1,0 +1,1 @@
+"""Routing to contacts that only their home node can reach."""

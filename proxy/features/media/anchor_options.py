@@ -1,0 +1,58 @@
+"""What a policy says when it has the media of a call anchored."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from typing import TYPE_CHECKING, Final
+
+from proxy.features.media.profiles import PROFILES
+from proxy.features.media.session import MediaSession
+
+if TYPE_CHECKING:
+    from proxy.api.request import Request
+
+CODEC: Final = re.compile(r"[A-Za-z0-9.\-]{1,32}(/[0-9]{1,6}){0,2}")
+Networks = tuple[str, str] | None  # the engine's names for those of caller and callee
+
+
+def anchor(
+    request: Request,
+    caller: str = "",
+    callee: str = "",
+    networks: Networks = None,
+    record: bool = False,
+    engines: int = 0,
+    codecs: Collection[str] = (),
+) -> bool:
+    """Have an engine of a set carry the media of the call that a request sets up.
+
+    False: there is none.
+    """
+    for profile in (caller, callee):
+        if profile and profile not in PROFILES:
+            raise ValueError(f"a side speaks {', '.join(PROFILES)}, not {profile!r}")
+    names = " ".join(networks or ())
+    if networks is not None and len(names.split()) != 2:
+        raise ValueError("networks are two names of interfaces: the caller's and the callee's")
+    if isinstance(codecs, str) or not all(map(CODEC.fullmatch, codecs)):
+        raise ValueError('codecs are names such as ("PCMA", "PCMU")')
+    if request.context is not None:
+        raise RuntimeError("anchor_media() comes before the first relay()")
+    media = request.worker.media
+    if media is None or engines not in media.engines.sets or request.method != "INVITE":
+        return False
+    if request.in_dialog or not request.create_dialog():
+        return False
+    dialog = request.relaying.dialog
+    if dialog is None:  # a spiral: the call is tracked where it came by first
+        return False
+    session = MediaSession(
+        group=str(engines or ""),
+        caller=caller,
+        callee=callee,
+        networks=names,
+        codecs=" ".join(codecs),
+        records="yes" if record else "",
+    )
+    return media.begin(dialog, session)

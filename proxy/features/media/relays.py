@@ -1,0 +1,185 @@
+"""The media engines that a worker speaks to: asked by datagrams of rtpengine's ng protocol.
+
+Nobody waits: a question is sent again until its answer comes, and given up when that takes too
+long. Only silence makes an engine down, whatever it answers; it is then asked each second whether
+it is back. An engine is a gateway of a kind: choice, weight and state are those of gateways.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Collection, Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+from proxy.features.media.bencode import Value, decoded, encoded
+from proxy.gateways import health
+from proxy.gateways.choice import WEIGHT, Selection
+from proxy.gateways.gateway import Gateway, GatewaySet
+from proxy.limits.bounds import MEDIA_QUESTIONS
+from proxy.limits.counters import MEDIA_ERRORS, MEDIA_QUESTIONS_REFUSED, MEDIA_SILENCES
+from proxy.shm.gateway_table import DOWN, GatewayTable
+from proxy.transaction.timers import Timed
+
+if TYPE_CHECKING:
+    from proxy.core.context import WorkerContext
+
+PATIENCE: Final = (0.1, 0.2, 0.4)  # seconds until it is asked again; the last: until it is given up
+PAID_AT_ONCE: Final = 200
+FAILED: Final = {b"result": b"error", b"error-reason": b"unreadable"}
+
+Answer = dict[bytes, Any]
+Done = Callable[[Answer | None], None]  # None: the engine says nothing
+Send = Callable[[str, bytes], None]  # to an engine, by its name
+
+
+class EngineQuestion(Timed):
+    """One question on its way."""
+
+    def __init__(
+        self, engines: MediaEngines, engine: str, cookie: bytes, datagram: bytes, done: Done
+    ) -> None:
+        self.engines = engines
+        self.engine = engine
+        self.cookie = cookie
+        self.datagram = datagram
+        self.done = done
+        self.sent = 0
+        self.may_fail = False
+
+    def send(self, now: float) -> None:
+        """Ask, once more perhaps."""
+        self.engines.send(self.engine, self.datagram)
+        self.engines.worker.layer.timers.start(now, PATIENCE[self.sent], self, 0)
+        self.sent += 1
+
+    def fire(self, timer: int, now: float) -> None:
+        """No answer yet, unless there is."""
+        if self.cookie not in self.engines.open:
+            return
+        if self.sent < len(PATIENCE):
+            self.send(now)
+        else:
+            self.engines.give_up(self)
+
+
+class MediaEngines:
+    """The engines of one worker; `name` is one that no other client of them ever has."""
+
+    def __init__(self, worker: WorkerContext, table: GatewayTable, send: Send, name: str) -> None:
+        self.worker = worker
+        self.table = table
+        self.send = send
+        self.name = name
+        self.number = 0
+        self.open: dict[bytes, EngineQuestion] = {}
+        self.owed: deque[tuple[str, bytes]] = deque(maxlen=MEDIA_QUESTIONS)
+        self.members: dict[str, Gateway] = {}
+        self.sets: dict[int, GatewaySet] = {}
+
+    def use(
+        self, sets: Mapping[int, list[Gateway]], unused: Collection[tuple[int, str]] = ()
+    ) -> None:
+        """Bring new calls to these from now on; `unused` says in which set who gets none."""
+        self.members = {each.name: each for members in sets.values() for each in members}
+        self.sets = {}
+        for number, members in sets.items():
+            used = [each for each in members if (number, each.name) not in unused]
+            self.sets[number] = GatewaySet(used, WEIGHT)
+
+    def choice(self, key: bytes, number: int = 0) -> Selection:
+        """The order in which a call may try the engines of a set: alike on all nodes."""
+        wall_ms = self.worker.wall_ms
+        engines = self.sets.get(number) or GatewaySet([], WEIGHT)
+        return Selection(engines, self.table, lambda: 0.0, lambda _: 0, wall_ms, key)
+
+    def ask(
+        self, engine: str, command: Mapping[str, Value], done: Done, may_fail: bool = False
+    ) -> None:
+        """Ask an engine; `done` gets its answer, once: None at once when too many are open.
+
+        The log has each refusal, unless it `may_fail`.
+        """
+        if len(self.open) >= MEDIA_QUESTIONS:
+            self.worker.counters.add(MEDIA_QUESTIONS_REFUSED, 1)
+            done(None)
+            return
+        self.number += 1
+        cookie = f"{self.name}.{self.number:x}".encode()
+        question = EngineQuestion(self, engine, cookie, cookie + b" " + encoded(command), done)
+        question.may_fail = may_fail
+        self.open[cookie] = question
+        question.send(self.worker.now)
+
+    def received(self, datagram: bytes) -> None:
+        """An answer; one that comes twice, or too late, is not missed."""
+        cookie, _, body = datagram.partition(b" ")
+        question = self.open.pop(cookie, None)
+        if question is None:
+            return
+        self.note(question.engine, False)
+        answer = read_answer(body)
+        if answer.get(b"result") == b"error" and not question.may_fail:
+            self.worker.counters.add(MEDIA_ERRORS, 1)
+            reason = answer.get(b"error-reason")
+            self.worker.log.warning("media engine refuses", engine=question.engine, reason=reason)
+        question.done(answer)
+
+    def give_up(self, question: EngineQuestion) -> None:
+        """An engine has not answered in time."""
+        del self.open[question.cookie]
+        self.worker.counters.add(MEDIA_SILENCES, 1)
+        self.note(question.engine, True)
+        question.done(None)
+
+    def note(self, engine: str, down: bool) -> None:
+        """Tell all workers whether an engine answers."""
+        member = self.members.get(engine)
+        if member is None or self.table.get(member.row, DOWN) == down:
+            return
+        if health.switch(self.table, member.row, down, b"silent", self.worker.wall_ms):
+            event = "media engine is silent" if down else "media engine answers again"
+            self.worker.log.warning(event, engine=engine)
+
+    def is_down(self, engine: str) -> bool:
+        """Whether an engine has fallen silent."""
+        member = self.members.get(engine)
+        return member is not None and self.table.get(member.row, DOWN) != 0
+
+    def release(self, engine: str, call: bytes, done: Done, tag: bytes = b"") -> None:
+        """Have an engine let go of a call; by the tag of one side it says how it was."""
+        command: dict[str, Value] = {"command": "delete", "call-id": call}
+        if tag:
+            command["from-tag"] = tag
+        self.ask(engine, command, done)
+
+    def tick(self) -> None:
+        """Once a second: ask the silent ones whether they are back.
+
+        Whoever is has found offers that were made while it slept, of calls that others have now.
+        """
+        for name in self.members:
+            if self.is_down(name):
+                self.ask(name, {"command": "ping"}, ignore)
+        for _ in range(min(len(self.owed), PAID_AT_ONCE)):
+            engine, call = self.owed.popleft()
+            if self.is_down(engine):
+                self.owed.append((engine, call))
+            else:
+                self.release(engine, call, ignore)
+
+
+def read_answer(body: bytes) -> Answer:
+    """What an engine says; who says nothing that makes sense refuses."""
+    try:
+        answer = decoded(body)
+    except ValueError:
+        return FAILED
+    if not isinstance(answer, dict) or not isinstance(answer.get(b"sdp", b""), bytes):
+        return FAILED
+    files = answer.get(b"recordings", [])
+    is_sound = isinstance(files, list) and all(isinstance(each, bytes) for each in files)
+    return answer if is_sound else FAILED
+
+
+def ignore(answer: Answer | None) -> None:
+    """What was learnt is that there is one."""

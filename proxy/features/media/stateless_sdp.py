@@ -1,0 +1,61 @@
+"""Descriptions in what belongs to no transaction: ACKs, and answers after a worker's death."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from proxy.core.context import WorkerContext
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.layout import AT_FLAGS, JOINT
+from proxy.features.media.anchoring import DESCRIBING, Anchoring
+from proxy.shm.words import get_u32
+from proxy.sip.address import Address
+from proxy.sip.header_ids import VIA
+from proxy.sip.headers import parse_via
+from proxy.sip.message import Message
+
+
+def awaits_engine(
+    worker: WorkerContext,
+    message: Message,
+    go_on: Callable[[Message], None],
+    receiver: Address | None = None,
+) -> bool:
+    """Whether a message goes on when an engine has seen it; False: as it is, and at once."""
+    media = worker.media
+    if media is None or message.method not in DESCRIBING:
+        return False
+    dialog = dialog_of(worker, message)
+    media = None if dialog is None else media_of(worker, dialog)
+    if dialog is None or media is None:
+        return False
+    if message.status >= 300:
+        media.refused(dialog, message)
+        return False
+    return media.describe(dialog, message, partial(passed, message, go_on), receiver)
+
+
+def media_of(worker: WorkerContext, dialog: Dialog) -> Anchoring | None:
+    """What the descriptions of a call pass; in joined calls that is more than one engine."""
+    calls = worker.calls
+    if calls is None or dialog.leg < 0 or not get_u32(dialog.payload, AT_FLAGS) & JOINT:
+        return worker.media
+    streams: Anchoring | None = calls.joints.streams(dialog)
+    return streams or worker.media
+
+
+def passed(came: Message, go_on: Callable[[Message], None], seen: Message | None) -> None:
+    """The engine has seen it, or there is none: then the sides have to find each other."""
+    go_on(seen or came)
+
+
+def dialog_of(worker: WorkerContext, message: Message) -> Dialog | None:
+    """The call that a message belongs to, or is to set up."""
+    tracker = worker.dialogs
+    if tracker is None:
+        return None
+    found = None
+    if not message.is_request and message.method == "INVITE":
+        found = tracker.of_invite(message, parse_via(message.values(VIA)[1]).branch)
+    return found or tracker.find(message)

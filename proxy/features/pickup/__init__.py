@@ -1,0 +1,1 @@
+"""Directed call pickup."""

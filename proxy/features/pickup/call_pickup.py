@@ -1,0 +1,154 @@
+"""A call that rings at a colleague, taken by somebody else: what `request.pick_up()` does.
+
+Only who has made a call can replace it while it rings (RFC 3891 §3). Where the caller is one of our
+telephones, the INVITE of whoever takes the call goes there, with Replaces: that telephone cancels
+what rings, and talks to the new one.
+
+A carrier would refuse that, and who is being transferred has not made the call that rings. Then it
+is the telephone which takes it that has to know Replaces: it hears its own call ring, and gets the
+caller's INVITE in place of it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from proxy.constants import INTERNAL_LISTENER, RING_TOO_MESSAGE
+from proxy.core.context import WorkerContext
+from proxy.core.targets import target_reached
+from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.hidden import hidden_with
+from proxy.dialog.joint import is_there
+from proxy.dialog.layout import AT_STATE
+from proxy.dialog.nat import caller_reached_at
+from proxy.dialog.route_set import target_of
+from proxy.dialog.states import DialogState
+from proxy.features.auth.authentication import User
+from proxy.features.blf.subscribe import is_colleague
+from proxy.features.toll_fraud.destinations import is_trusted
+from proxy.features.toll_fraud.protected import host_in
+from proxy.features.topology_hiding.b2bua_tags import call_shown
+from proxy.features.uac.dialog_requests import invites_of
+from proxy.registrar.layout import REFERRED
+from proxy.registrar.lookup import Target
+from proxy.shm.table import Table
+from proxy.sip.header_ids import RECORD_ROUTE
+from proxy.sip.uri import parse_uri, uri_with
+from proxy.subscriptions.user_calls import UserCalls, place_of
+
+if TYPE_CHECKING:
+    from proxy.api.request import Request
+
+RECORDS: Final = 5_000  # looked at before others have their turn
+BREATH_S: Final = 0.1
+TAKEN_S: Final = 5.0  # by then a telephone has given up its own call, or does not know Replaces
+REPLACING: Final = b"Replaces: %b;to-tag=%b;from-tag=%b;early-only\r\nRequire: replaces\r\n"
+
+
+async def pick_up(request: Request, user: bytes, strangers: bool) -> bool:
+    """Let who has sent an INVITE talk to who calls `user`; False: nothing rings there."""
+    worker = request.worker
+    if worker.dialogs is None:
+        return False
+    taker = await request.authorize() if request.must_authenticate else None
+    if is_refused(request, taker, strangers):
+        return True
+    domains = worker.registrar.rules.domains
+    calls = UserCalls(worker.dialogs.store.table, worker.registrar.table, domains)
+    await read_ringing(request, calls, worker.dialogs.store.table)
+    aor = domains.aor(parse_uri(uri_with(request.uri, user, None, None)))
+    found = next(iter(calls.of(aor, calls.places(aor, worker.wall))), None)
+    if found is None or found.leg is None or not found.rings:
+        return False
+    call, caller = found.call, found.call.caller
+    phone = phone_at(worker, call.from_uri, caller.contact) if is_there(call, True) else None
+    if phone is None:
+        await take_from_outside(request, call, b"sip:" + taker.aor if taker else b"")
+        return True
+    name = b"%b;to-tag=%b;from-tag=%b;early-only" % (call.call_id, caller.tag, found.leg.tag)
+    hidden = hidden_with(call, found.leg)
+    if hidden is not None:
+        name = call_shown(worker.signer, hidden, False, name)
+    request.add_header(b"Replaces", name)
+    request.add_header(b"Require", b"replaces")  # a telephone without it would ring
+    request.relay([phone])
+    return True
+
+
+def is_refused(request: Request, taker: User | None, strangers: bool) -> bool:
+    """Whether somebody may take no call here, and has got his answer."""
+    if request.must_authenticate and taker is None:
+        return True
+    if strangers or may_take(request, taker):
+        return False
+    request.reply(403)
+    return True
+
+
+def may_take(request: Request, taker: User | None) -> bool:
+    """Whether who picks up is a user of the domain that is called, also if he withholds that."""
+    if taker is None or request.is_from_colleague:
+        return request.is_from_colleague
+    domains = request.worker.registrar.rules.domains
+    home = domains.home_of(request.uri.host) or b""
+    return is_colleague(request.worker, parse_uri(b"sip:" + taker.aor), home)
+
+
+async def read_ringing(request: Request, calls: UserCalls, table: Table) -> None:
+    """Find the calls that ring, a part of the table at a time."""
+    cursor = 0
+    while True:
+        records, cursor = table.scan(cursor, RECORDS)
+        for key, payload in records:
+            if payload[AT_STATE] == DialogState.EARLY:
+                calls.read(key, payload)
+        if cursor == 0:
+            return
+        await request.sleep(BREATH_S)
+
+
+def phone_at(worker: WorkerContext, user: bytes, contact: bytes) -> Target | None:
+    """The registered telephone of a user that has this Contact."""
+    phones = worker.registrar.phones_of(parse_uri(user), "", worker.wall)
+    return next((phone for phone in phones if place_of(phone.uri) == place_of(contact)), None)
+
+
+async def take_from_outside(request: Request, call: DialogRecord, user: bytes) -> None:
+    """Have the caller's INVITE ring this user's telephone as well, in place of its own call."""
+    message, worker = request.message, request.worker
+    if not request.hold():
+        return
+    here = worker.identity.named(request.listener, b"")
+    lines = [b"Contact: <sip:%b@%b>\r\n" % (request.uri.user, here)]
+    lines += [b"Record-Route: %b\r\n" % each for each in message.values(RECORD_ROUTE)]
+    request.reply(180, headers=b"".join(lines))
+    tag = worker.signer.own_tag(message)
+    replacing = REPLACING % (message.call_id, message.from_tag, tag)
+    contact = target_of(message)
+    reached = caller_reached_at(message, request.source)
+    if not reached and is_trusted(worker, request.source):  # a PBX may be called at its address
+        reached = request.source.reach if host_in(contact) == request.source.host else b""
+    await request.sleep(BREATH_S)  # the telephone has to know its own call before it replaces that
+    # The worker that has the call is found by its Call-ID (R3), as it would be for a datagram.
+    socket = worker.identity.listeners[request.listener].reach
+    told = [socket, b"Call-ID: " + call.call_id, b"", call.key, user or message.from_uri]
+    told += [contact, reached, replacing]
+    data = RING_TOO_MESSAGE.to_bytes(1, "little") + b"\r\n".join(told)
+    if worker.hand_over is None or not worker.hand_over(INTERNAL_LISTENER, b"", data):
+        ring_too(worker, data[1:])
+    await request.sleep(TAKEN_S)
+    request.reply(480)  # nothing, if the telephone has given up its call
+
+
+def ring_too(worker: WorkerContext, data: bytes) -> None:
+    """Ring another telephone, which takes a call that is being set up here."""
+    socket, _, _, key, user, contact, reached, replacing = data.split(b"\r\n", 7)
+    target = phone_at(worker, user, contact)
+    if target is None:
+        target = target_reached(contact, reached, socket)
+        target.provenance = 0 if reached else REFERRED
+    target.headers = replacing
+    for invite in invites_of(worker, key):
+        context = invite.context
+        if context is not None and context.open and not context.cancelled:
+            context.start_one(target, worker.now)

@@ -1,0 +1,30 @@
+"""What makes a telephone answer by itself, as intercoms want it: no stranger may listen to a room.
+
+Makers have many words for it in Alert-Info and Call-Info (`info=alert-autoanswer`, `Ring Answer`,
+`answer-after=0`, `intercom=true`); the others are headers of their own (RFC 5373).
+"""
+
+from __future__ import annotations
+
+import re
+
+from proxy.core.header_changes import HeaderChanges
+from proxy.sip.headers import split_commas
+
+MODES = (b"Answer-Mode", b"Priv-Answer-Mode", b"P-Auto-Answer")
+HINTS = (b"Alert-Info", b"Call-Info")
+ANSWERS = re.compile(rb"answer|intercom", re.IGNORECASE)
+
+
+def remove_auto_answer(changes: HeaderChanges) -> int:
+    """Take it out of a request, and leave pictures and ring tones; how many lines had it."""
+    removed = sum(changes.remove(name) for name in MODES)
+    edits = dict(changes.edits)
+    for name in HINTS:
+        for index in changes.message.lines_named(name):
+            values = split_commas(edits.get(index, changes.message.value(index)) or b"")
+            kept = [value for value in values if not ANSWERS.search(value)]
+            if len(kept) < len(values):
+                changes.edit(index, b", ".join(kept) or None)
+                removed += 1
+    return removed

@@ -1,0 +1,1 @@
+"""Push notifications for mobile apps (RFC 8599)."""

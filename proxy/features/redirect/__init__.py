@@ -1,0 +1,1 @@
+"""Call forwarding by 3xx response."""

@@ -1,0 +1,294 @@
+"""When a URI that a user agent supplied may lead to a protected address (protected.py).
+
+`Target.provenance` says where the URI came from. A target that the policy built is not checked.
+
+    BINDING_URI   allowed if the REGISTER came from that host
+    REFERRED      never allowed: the policy must route a 3xx Contact or a Refer-To itself
+    IN_DIALOG     allowed if the receiving party of the dialog is at a protected address
+    UNROUTED      allowed if the sender is trusted or has authenticated
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from proxy.constants import SIP_PORT
+from proxy.core.context import WorkerContext
+from proxy.core.next_hop.locate import literal
+from proxy.core.relay import Relay
+from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.layout import CALLER_CERTIFIED, LEG_TAG
+from proxy.dialog.record import leg_string
+from proxy.dialog.refusers import FORBIDDEN_TARGET
+from proxy.errors import BadMessage
+from proxy.features.home_nodes.forwarding import TRACKED_ELSEWHERE
+from proxy.features.toll_fraud.protected import canonical_host, host_in, host_of
+from proxy.features.toll_fraud.reporting import report_denial
+from proxy.limits.counters import FORBIDDEN_TARGETS
+from proxy.registrar.layout import BINDING_URI, DENIED, IN_DIALOG, REFERRED, UNROUTED
+from proxy.registrar.lookup import Target
+from proxy.sip.address import Address
+from proxy.sip.headers import parse_name_addr, split_commas
+from proxy.sip.uri import parse_uri, unescape_user
+
+FORBIDDEN: Final = 403
+UNAVAILABLE: Final = 480
+CHARGEABLE: Final = ("INVITE", "REFER", "MESSAGE")
+# Record-Route parameters of an untracked dialog; route.py collects those that start with "calle".
+TRUSTED_CALLER: Final = b";caller-trusted="
+TRUSTED_CALLEE: Final = b";callee-trusted="
+NUMBER: Final = re.compile(rb"(?:\d[^a-zA-Z\d]*){3}")
+
+
+def is_allowed(relay: Relay, target: Target, address: Address) -> bool:
+    """Return True if the request may go to `address`; otherwise report it and mark `target`."""
+    worker = relay.worker
+    if not is_protected(worker, address) and not names_gateway(worker, relay.next_hop(target).raw):
+        return True
+    if target.provenance == BINDING_URI:
+        allowed, origin = binding_may_reach(worker, target, address), "registered contact"
+    elif target.provenance == IN_DIALOG:
+        allowed, origin = dialog_may_reach(relay, target, address), "in-dialog target"
+    elif target.provenance == UNROUTED:
+        is_known = bool(relay.account) or is_trusted(worker, relay.source)
+        allowed, origin = is_known or relay.message.method not in CHARGEABLE, "in-dialog target"
+    else:
+        allowed, origin = False, "redirect or transfer target"
+    if not allowed:
+        target.provenance |= DENIED
+        worker.counters.add(FORBIDDEN_TARGETS, 1)
+        detail = b"%b %b leads to %b" % (origin.encode(), target.uri, address.hostport)
+        report_denial(relay, FORBIDDEN_TARGET, denial_status(target), detail, target.aor)
+    return allowed
+
+
+def denial_status(target: Target) -> int:
+    """Return the status of a denied branch; a denied binding counts as an unreachable phone."""
+    return UNAVAILABLE if target.provenance & BINDING_URI else FORBIDDEN
+
+
+def is_protected(worker: WorkerContext, address: Address) -> bool:
+    """Return True if `address` is a gateway, a trusted address, this node or a cluster peer."""
+    return worker.protected.contains(worker.identity, worker.gateways, address)
+
+
+def is_trusted(worker: WorkerContext, source: Address) -> bool:
+    """Return True if requests from `source` come from a gateway or a trusted address."""
+    return worker.protected.trusts(worker.gateways, source)
+
+
+def names_gateway(worker: WorkerContext, uri: bytes) -> bool:
+    """Return True if a URI has the host name of a gateway, whatever DNS returns for it now."""
+    return worker.gateways is not None and host_in(uri) in worker.gateways.host_names
+
+
+def address_in_uri(uri: bytes) -> Address | None:
+    """Return the IP address in a URI; None if it has a host name or is malformed."""
+    try:
+        parsed = parse_uri(uri)
+    except BadMessage:
+        return None
+    return literal(parsed.maddr or parsed.host, parsed.port or SIP_PORT)
+
+
+def mark_referred(relay: Relay, target: Target) -> None:
+    """Have `target` checked unless the policy replaced the host of the 3xx Contact or Refer-To."""
+    if not target.provenance and host_in(target.uri) == host_in(relay.referred_uri):
+        target.provenance = REFERRED
+
+
+# -- bindings --------------------------------------------------------------------------------------
+
+
+def binding_may_reach(worker: WorkerContext, binding: Target, address: Address) -> bool:
+    """Return True if a binding may be reached through the protected next hop `address`."""
+    if binding.next_hop:  # set by the policy
+        return True
+    hosts, host = proven_hosts(worker, binding), host_of(address)
+    if not binding.path:
+        return host in hosts
+    if host != hosts[0] and not are_one_system(worker, hosts[0], host):
+        return False
+    # The edge proxy forwards along the rest of the Path, and gateways may trust it as well.
+    later = [parse_name_addr(value).uri for value in split_commas(binding.path)[1:]]
+    hops = [(uri, [host, *hosts]) for uri in later] + [(binding.uri, hosts[-1:])]
+    return not any(
+        host_in(uri) not in own and is_gateway_behind_edge(worker, uri, hosts[0], uri in later)
+        for uri, own in hops
+    )
+
+
+def proven_hosts(worker: WorkerContext, binding: Target) -> list[bytes]:
+    """Return the hosts that the REGISTER is known to have passed, the nearest first.
+
+    The first is its source. A further Via counts only if a trusted proxy has recorded it.
+    """
+    hosts: list[bytes] = []
+    for text in binding.registered_from.split():
+        hosts.append(canonical_host(text))
+        address = literal(hosts[-1], 0)
+        if address is None or not is_protected_host(worker, address):
+            break
+    return hosts
+
+
+def is_protected_host(worker: WorkerContext, address: Address) -> bool:
+    """Return True if any port of this host is protected."""
+    own = any(address.host == host for host, _ in worker.identity.hosts)
+    return own or is_protected(worker, address)
+
+
+def is_gateway_behind_edge(worker: WorkerContext, uri: bytes, edge: bytes, is_path: bool) -> bool:
+    """Return True if a later Path entry, or the Contact behind a Path, names a protected host.
+
+    A trusted network does not count, because the private Contact of a phone may fall into it.
+    """
+    address = address_in_uri(uri)
+    if address is None:
+        return names_gateway(worker, uri)
+    if not is_protected(worker, address):
+        return False
+    host = host_of(address)
+    if is_path and are_one_system(worker, edge, host):  # a second interface of the edge proxy
+        return False
+    if worker.gateways is not None and host in worker.gateways.sources.hosts:
+        return True
+    row = worker.addresses.check(0, host.decode())
+    return row is None or row.mask == (128 if b":" in host else 32)
+
+
+def are_one_system(worker: WorkerContext, one: bytes, other: bytes) -> bool:
+    """Return True if two hosts share a gateway set, or a group of `address` without a gateway."""
+    gateways = worker.gateways
+    if gateways is not None and other in gateways.sources.hosts:
+        ours, theirs = gateways.sources.at(one), gateways.sources.at(other)
+        sets = (set(each.members) for each in gateways.sets.values())
+        return any(members & ours and members & theirs for members in sets)
+    group = worker.protected.group_of(one)
+    return group >= 0 and group == worker.protected.group_of(other)
+
+
+# -- dialogs ---------------------------------------------------------------------------------------
+
+
+def dialog_may_reach(relay: Relay, target: Target, address: Address) -> bool:
+    """Return True if an in-dialog request may go to the protected next hop `address`."""
+    dialog, method = relay.dialog, relay.message.method
+    if dialog is not None and dialog.leg >= 0:
+        record = dialog.record()
+        leg = record.callee(leg_string(dialog.payload, dialog.leg, LEG_TAG)) or Leg()
+        to_caller = not dialog.from_caller
+        if not record.source or to_caller or leg.destination:
+            if not party_may_reach(relay.worker, record, leg, to_caller, address, method):
+                return False
+            party = record.caller if to_caller else leg
+            return method != "INVITE" or not dials(target.uri, party.contact, record.sent_number)
+    if method not in CHARGEABLE:
+        return True
+    if relay.routes() and host_of(address) in relay.worker.protected.peers:
+        return True  # that node checks the next hop
+    if lacks_record(relay):
+        return method != "REFER" and not dials(target.uri, b"", b"")
+    name = TRUSTED_CALLEE if relay.from_caller else TRUSTED_CALLER
+    message = relay.message
+    caller_tag = message.from_tag if relay.from_caller else message.to_tag
+    return party_token(relay, name, caller_tag) in relay.tokens
+
+
+def lacks_record(relay: Relay) -> bool:
+    """Return True if a request without a dialog names one that this node should know.
+
+    The call has ended, the request has an invented tag, or the record was lost in a failover.
+    """
+    return relay.did not in (b"", TRACKED_ELSEWHERE)
+
+
+def party_may_reach(
+    worker: WorkerContext,
+    record: DialogRecord,
+    leg: Leg,
+    to_caller: bool,
+    address: Address,
+    method: str,
+) -> bool:
+    """Return True if a request for one party of a tracked dialog may go to a protected address.
+
+    The party is where the INVITE came from or was sent to, whatever its Contact says.
+    """
+    if not record.source:  # OpenSIPS records no source
+        return True
+    if to_caller and record.flags & CALLER_CERTIFIED:
+        return True
+    seen = address_in_uri(b"sip:" + (record.source if to_caller else leg.destination))
+    if seen is None:
+        return method not in CHARGEABLE
+    host = host_of(seen)
+    if host == host_of(address):
+        return True
+    if not is_protected(worker, seen):
+        return False
+    # A carrier may continue a dialog on another of its hosts. A customer's trunk may not do so.
+    is_gateway = worker.gateways is not None and host in worker.gateways.sources.hosts
+    if method not in CHARGEABLE or is_gateway or worker.protected.group_of(host) < 0:
+        return True
+    return are_one_system(worker, host, host_of(address))
+
+
+def dials(request_uri: bytes, contact: bytes, number: bytes) -> bool:
+    """Return True if a Request-URI has a phone number other than `number` and that of `contact`.
+
+    Some gateways treat an INVITE with an unknown To tag as a new call (RFC 3261 §12.2.2).
+    """
+    user = parse_uri(request_uri).user
+    if user == number or NUMBER.search(unescape_user(user)) is None:
+        return False
+    return not contact or user != parse_uri(contact).user
+
+
+def party_tokens(relay: Relay, caller: bool, callee: bool) -> bytes:
+    """Return the Record-Route parameters that certify which parties are at protected addresses."""
+    message = relay.message
+    if message.to_tag:
+        return b""
+    names = [TRUSTED_CALLER] * caller + [TRUSTED_CALLEE] * callee
+    return b"".join(party_token(relay, name, message.from_tag) for name in names)
+
+
+def party_token(relay: Relay, name: bytes, caller_tag: bytes) -> bytes:
+    """Return one such parameter, signed for this dialog."""
+    return name + relay.worker.signer.route_cookie(relay.message.call_id, caller_tag, name)
+
+
+# -- requests that the server originates -----------------------------------------------------------
+
+
+def own_request_may_reach(
+    worker: WorkerContext,
+    record: DialogRecord,
+    leg: Leg,
+    to_caller: bool,
+    method: str,
+    address: Address,
+) -> bool:
+    """Return True if the server's own in-dialog request may go to `address`; log a denial."""
+    if not is_protected(worker, address):
+        return True
+    allowed = party_may_reach(worker, record, leg, to_caller, address, method)
+    return allowed or deny_own_request(worker, method, address)
+
+
+def own_request_may_reach_binding(
+    worker: WorkerContext, binding: Target, method: str, address: Address
+) -> bool:
+    """Return True if the server's own request to a binding may go to `address`; log a denial."""
+    if not binding.provenance or not is_protected(worker, address):
+        return True
+    return binding_may_reach(worker, binding, address) or deny_own_request(worker, method, address)
+
+
+def deny_own_request(worker: WorkerContext, method: str, address: Address) -> bool:
+    """Log and count a request that the server does not send; return False."""
+    worker.counters.add(FORBIDDEN_TARGETS, 1)
+    worker.log.warning("forbidden target", method=method, destination=address.hostport)
+    return False

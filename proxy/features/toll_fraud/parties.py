@@ -1,0 +1,113 @@
+"""Which local user is at each end of a tracked dialog.
+
+From, To and Contact are chosen by the parties, so they prove nothing. The caller is the user who
+authenticated, and the callee is the owner of the binding that answered.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from proxy.core.context import WorkerContext
+from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.ended_call import account_of
+from proxy.dialog.joint import is_there
+from proxy.dialog.layout import LEG_ELSEWHERE, LEG_TAG
+from proxy.dialog.record import leg_string
+from proxy.errors import BadMessage
+from proxy.features.toll_fraud.destinations import address_in_uri, is_protected, proven_hosts
+from proxy.features.toll_fraud.protected import host_in
+from proxy.registrar.lookup import Target, lookup
+from proxy.sip.headers import parse_name_addr, split_commas
+from proxy.sip.uri import parse_uri
+from proxy.subscriptions.user_calls import place_of
+
+
+class Party(NamedTuple):
+    """One end of a dialog."""
+
+    aor: bytes  # user@domain; empty unless it is known to be a local user
+    host: bytes  # where the INVITE came from, or was sent to
+    binding: Target | None  # the registered contact at that end, if there is one
+
+
+def parties_of(worker: WorkerContext, dialog: Dialog) -> tuple[Party, Party]:
+    """Return the sender and the receiver of the request for which `dialog` was found."""
+    record = dialog.record()
+    leg = record.callee(leg_string(dialog.payload, dialog.leg, LEG_TAG)) or Leg()
+    caller, callee = party_at(worker, record, leg, True), party_at(worker, record, leg, False)
+    return (caller, callee) if dialog.from_caller else (callee, caller)
+
+
+def party_at(worker: WorkerContext, record: DialogRecord, leg: Leg, is_caller: bool) -> Party:
+    """Return the caller of a dialog, or its callee `leg`."""
+    seen = record.source if is_caller else leg.destination
+    host = host_in(b"sip:" + seen) if seen else b""
+    if not is_there(record, is_caller):
+        return Party(b"", host, None)
+    if not is_caller:
+        aor = record.answered_by or local_aor(worker, record.to_uri)
+        binding = binding_at(worker, aor, leg.contact, host, bool(leg.flags & LEG_ELSEWHERE))
+        return Party(aor if binding is not None else b"", host, binding)
+    account, claimed = account_of(record), local_aor(worker, record.from_uri)
+    binding = binding_at(worker, account or claimed, record.caller.contact, host, True)
+    if account and binding is None:  # the password has proven the user, wherever the phone is now
+        binding = matching(bindings_of(worker, account), record.caller.contact)
+    return Party(
+        account if account or worker.authentication is not None else claimed, host, binding
+    )
+
+
+def binding_at(
+    worker: WorkerContext, aor: bytes, contact: bytes, host: bytes, needs_contact: bool
+) -> Target | None:
+    """Return the binding of `aor` that is reached at `host`, preferring one with this Contact."""
+    there = [each for each in bindings_of(worker, aor) if is_reached_at(worker, each, host)]
+    found = matching(there, contact)
+    return found if found is not None or needs_contact else next(iter(there), None)
+
+
+def bindings_of(worker: WorkerContext, aor: bytes) -> list[Target]:
+    """Return the live bindings of an AoR; none for an empty one."""
+    registrar = worker.registrar
+    return lookup(registrar.table, aor, "", worker.wall, registrar.faults) if aor else []
+
+
+def matching(bindings: list[Target], contact: bytes) -> Target | None:
+    """Return the binding that has this Contact."""
+    return next((each for each in bindings if place_of(each.uri) == place_of(contact)), None)
+
+
+def is_reached_at(worker: WorkerContext, binding: Target, host: bytes) -> bool:
+    """Return True if requests for a binding are sent to `host`, or come from there."""
+    home = b"" if worker.homes is None else worker.homes.others.get(binding.origin, b"")
+    if home and host_in(b"sip:" + home) == host:
+        return True
+    if host in proven_hosts(worker, binding):
+        return True
+    if binding.path:
+        hop = parse_name_addr(split_commas(binding.path)[0]).uri
+    else:
+        hop = b"sip:" + binding.received if binding.received else binding.uri
+    if host_in(hop) != host:
+        return False
+    # Anybody can register a Contact or a Path at a gateway's address.
+    address = address_in_uri(hop)
+    return not binding.provenance or address is None or not is_protected(worker, address)
+
+
+def local_aor(worker: WorkerContext, uri: bytes) -> bytes:
+    """Return the AoR that a URI claims; empty unless it has a user part and one of our domains."""
+    domains = worker.registrar.rules.domains
+    try:
+        parsed = parse_uri(uri)
+        return domains.aor(parsed) if parsed.user and domains.serves(parsed.host) else b""
+    except BadMessage:
+        return b""
+
+
+def are_colleagues(worker: WorkerContext, one: bytes, other: bytes) -> bool:
+    """Return True if two AoRs are in the same domain, or domains do not separate users."""
+    same = one.rpartition(b"@")[2] == other.rpartition(b"@")[2]
+    return same or not worker.registrar.rules.domains.apart

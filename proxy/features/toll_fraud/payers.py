@@ -1,0 +1,31 @@
+"""The user who pays for a call that the server places on a user's behalf."""
+
+from __future__ import annotations
+
+from proxy.core.context import WorkerContext
+from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.ended_call import account_of
+from proxy.features.auth.authentication import User
+from proxy.features.toll_fraud.parties import bindings_of, local_aor
+
+
+def user_with(worker: WorkerContext, aor: bytes) -> User:
+    """Return the user who owns an AoR."""
+    name, _, domain = aor.rpartition(b"@")
+    auth = worker.authentication
+    if auth is None:
+        return User(name, domain, domain)
+    is_own_realm = auth.rules.use_domain or domain in worker.identity.domains.served
+    realm = auth.rules.realm or (domain if is_own_realm else auth.rules.default_realm)
+    return User(name, realm, domain)
+
+
+def recall_payer(worker: WorkerContext, record: DialogRecord, target: bytes) -> User | None:
+    """Return the user who pays for a recall to `target`: always the recalled user, never another.
+
+    None if the target is only the From of a PBX or a gateway. The policy then sees the recall as a
+    call from that address.
+    """
+    aor = local_aor(worker, target)
+    is_proven = aor in (record.forwarded_by, account_of(record)) or worker.authentication is None
+    return user_with(worker, aor) if aor and (is_proven or bindings_of(worker, aor)) else None

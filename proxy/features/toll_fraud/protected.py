@@ -1,0 +1,96 @@
+"""Protected addresses: the destinations that may trust a request because it comes from us.
+
+These are the gateways, the entries of the `address` table, this node's listeners and the other
+nodes of its cluster. Every port and transport of such a host is protected, except on this node's
+own host, where only the listeners are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from proxy.core.local_names import Identity
+from proxy.errors import BadMessage
+from proxy.features.auth.address_groups import ANY_GROUP, AddressGroups
+from proxy.registrar.domains import plain_domain
+from proxy.sip.address import Address, address_of
+from proxy.sip.uri import parse_uri
+
+CACHED_HOSTS = 65_536
+# IPv6 prefixes whose last 32 bits are an IPv4 address: mapped (RFC 4291) and NAT64 (RFC 6052).
+IPV4_PREFIXES = (bytes(10) + b"\xff\xff", b"\x00\x64\xff\x9b" + bytes(8))
+
+
+class ProtectedAddresses:
+    """One worker's view of the protected addresses."""
+
+    def __init__(self, table: AddressGroups) -> None:
+        self.table = table
+        self.peers: frozenset[bytes] = frozenset()
+        self._rows: object = None  # the entries of `table` for which `_groups` is valid
+        self._groups: dict[bytes, int] = {}
+
+    def set_peers(self, hosts: Iterable[bytes]) -> None:
+        """Replace the hosts of the other cluster nodes and of the virtual IPs."""
+        self.peers = frozenset([canonical_host(host) for host in hosts])
+
+    def contains(self, identity: Identity, gateways: Any, address: Address) -> bool:
+        """Return True if `address` is protected. `gateways` is the worker's, or None."""
+        host = host_of(address)
+        if gateways is not None and host in gateways.sources.hosts:
+            return True
+        if address.port in identity.ports and (host, address.port) in identity.hosts:
+            return True
+        return host in self.peers or self.group_of(host) >= 0
+
+    def group_of(self, host: bytes) -> int:
+        """Return the group of a host in the `address` table, on any port; -1 if it has none."""
+        rows = self.table.entries
+        if not rows:
+            return -1
+        if rows is not self._rows or len(self._groups) >= CACHED_HOSTS:
+            self._rows, self._groups = rows, {}
+        group = self._groups.get(host)
+        if group is None:
+            row = self.table.check(ANY_GROUP, host.decode("ascii", "replace"))
+            group = self._groups[host] = -1 if row is None else row.group
+        return group
+
+    def trusts(self, gateways: Any, source: Address) -> bool:
+        """Return True if a request from `source` comes from a gateway or a trusted address.
+
+        A gateway that is configured by name is also recognised by its verified TLS certificate.
+        """
+        if gateways is not None:
+            if source.host in gateways.sources.hosts:
+                return True
+            if source.name and not gateways.host_names.isdisjoint(source.name.split(b",")):
+                return True
+        if self.group_of(source.host) < 0:
+            return False
+        return self.table.group_of(source.host.decode(), source.port) >= 0
+
+
+def host_of(address: Address) -> bytes:
+    """Return the host of an address, as IPv4 if it is an IPv4 address embedded in IPv6."""
+    if address.is_v6 and address.sockaddr[8:20] in IPV4_PREFIXES:
+        return b"%d.%d.%d.%d" % tuple(address.sockaddr[20:24])
+    return address.host
+
+
+def canonical_host(host: bytes) -> bytes:
+    """Return the spelling by which an IP address or a host name is compared."""
+    try:
+        return host_of(address_of(host, 0))
+    except ValueError:
+        return plain_domain(host)
+
+
+def host_in(uri: bytes) -> bytes:
+    """Return the canonical host that a URI leads to, honouring maddr; empty if it is malformed."""
+    try:
+        parsed = parse_uri(uri)
+    except BadMessage:
+        return b""
+    return canonical_host(parsed.maddr or parsed.host)

@@ -1,0 +1,108 @@
+"""Who may send a REFER when `[auth]` is enabled.
+
+A phone follows a REFER with its owner's credentials, and a gateway at the provider's expense. So
+the sender must be a gateway, a trusted address or a local user, and a user may send one to the
+phones of the same domain only.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
+
+from proxy.core.relay import Relay
+from proxy.dialog.joint import plan_in
+from proxy.dialog.refusers import FORBIDDEN_REFER
+from proxy.features.home_nodes.forwarding import TRACKED_ELSEWHERE
+from proxy.features.toll_fraud.destinations import is_trusted, lacks_record
+from proxy.features.toll_fraud.parties import Party, are_colleagues, parties_of
+from proxy.features.toll_fraud.protected import host_of
+from proxy.features.toll_fraud.reporting import report_denial
+from proxy.limits.counters import FORBIDDEN_REFERS
+from proxy.registrar.lookup import Target
+
+Request = Any  # its module imports this one
+
+FORBIDDEN: Final = 403
+UNKNOWN_SENDER: Final = b"the sender is neither a local user nor trusted"
+UNKNOWN_DIALOG: Final = b"the dialog is not known"
+OTHER_DOMAIN: Final = b"the recipient belongs to another domain"
+
+
+async def identify_sender(
+    policy: Callable[[Any], Coroutine[Any, Any, None]], request: Request
+) -> None:
+    """Store the user who sent an in-dialog REFER in `relay.account`, then run the policy.
+
+    A party that knows both tags can pose as the other one, so the dialog identifies the sender
+    only if the REFER comes from that party's host. Otherwise a local From is challenged.
+    """
+    relay: Relay = request.relaying
+    if not is_exempt(relay) and not is_checked_by_peer(relay):
+        dialog = request.dialog
+        plan = None if dialog is None else plan_in(dialog.payload)
+        parties = tracked_parties(relay)
+        if plan is not None and plan.refer == request.message.data:  # accepted by a dead worker
+            relay.account = b"@".join(plan.user.split(b"\0")[::2])
+        elif parties is not None and is_sent_by_user(relay, parties[0]):
+            relay.account = parties[0].aor
+        elif request.is_from_us and await request.authorize(own=False) is None:
+            return
+    await policy(request)
+
+
+def is_sent_by_user(relay: Relay, sender: Party) -> bool:
+    """Return True if a request comes from the local user that its tags name as the sender."""
+    has_direction = relay.message.from_tag != relay.message.to_tag  # a callee can copy the tag
+    return has_direction and bool(sender.aor) and sender.host == host_of(relay.source)
+
+
+def is_checked_by_peer(relay: Relay) -> bool:
+    """Return True if another home tracks the dialog, and has seen this request or will see it."""
+    if relay.did != TRACKED_ELSEWHERE:
+        return False
+    return not relay.from_caller or relay.source.host in relay.worker.protected.peers
+
+
+def is_exempt(relay: Relay) -> bool:
+    """Return True if the sender needs no identity: it is trusted, or `[auth]` is off."""
+    return relay.worker.authentication is None or is_trusted(relay.worker, relay.source)
+
+
+def tracked_parties(relay: Relay) -> tuple[Party, Party] | None:
+    """Return the sender and the receiver of an in-dialog request; None if it is not tracked."""
+    calls = relay.worker.calls
+    dialog = None if calls is None or not relay.message.to_tag else calls.dialog_of(relay)
+    return None if dialog is None or dialog.leg < 0 else parties_of(relay.worker, dialog)
+
+
+def objection_to(relay: Relay, targets: list[Target] | None) -> bytes:
+    """Return why a REFER may not be relayed to `targets`, or along its route; empty if it may."""
+    if is_exempt(relay) or is_checked_by_peer(relay):
+        return b""
+    if not relay.account:
+        return UNKNOWN_SENDER
+    parties = tracked_parties(relay)
+    if parties is None and lacks_record(relay):
+        return UNKNOWN_DIALOG
+    recipients = [each.aor for each in targets or ()] + ([parties[1].aor] if parties else [])
+    if all(are_colleagues(relay.worker, relay.account, aor) for aor in recipients if aor):
+        return b""
+    return OTHER_DOMAIN
+
+
+def screen_refer(request: Request, targets: list[Target] | None) -> None:
+    """Reject a REFER that the policy is about to relay, unless its sender may send it."""
+    relay: Relay = request.relaying
+    if not request.in_dialog and not is_exempt(relay):  # nor may a user address one to a gateway
+        relay.referred_uri = request.message.request_uri
+    objection = objection_to(relay, targets)
+    if objection and not request.answered:
+        reject_refer(request, objection)
+
+
+def reject_refer(request: Request, objection: bytes) -> None:
+    """Respond 403 to a REFER, and log and count it."""
+    request.worker.counters.add(FORBIDDEN_REFERS, 1)
+    report_denial(request.relaying, FORBIDDEN_REFER, FORBIDDEN, objection)
+    request.refuse(FORBIDDEN)

@@ -1,0 +1,75 @@
+"""Requests outside a call that name one: to replace a side of it, to join it, or to transfer it.
+
+Whoever takes a call from another knows it by a name that perhaps only the other has seen.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from proxy.core.signing.signer import Signer
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.hidden import Hidden, hidden_with
+from proxy.dialog.record import find_leg, key_of
+from proxy.features.topology_hiding.b2bua_tags import NAMED, call_meant, call_shown, parts_of_name
+from proxy.features.topology_hiding.external_headers import rewritten
+from proxy.sip.header_ids import REPLACES
+from proxy.sip.message import Message, parse
+
+NAMING: Final = (b"Replaces", b"Target-Dialog", b"Join")
+
+
+def named_by(worker: Any, request: Message, did: bytes) -> Dialog | None:
+    """The tracked call with this did that a request names, with one of the tags there."""
+    for index in naming_lines(request):
+        call_id, _, named = call_meant(worker.signer, request.value(index)).partition(b";")
+        tags = [found[3] for found in NAMED.finditer(named)]
+        for tag in tags:
+            for key in (key_of(call_id, tag), key_of(call_id, tag) + b"\0" + did):
+                dialog: Dialog | None = worker.dialogs.open(key)
+                if dialog is None or dialog.did != did:
+                    continue
+                legs = [find_leg(dialog.payload, other) for other in tags]
+                dialog.leg = max(legs)
+                if dialog.leg >= 0:
+                    return dialog
+    return None
+
+
+def renamed_calls(
+    signer: Signer, request: Message, hidden: Hidden, to_callee: bool
+) -> dict[int, bytes | None]:
+    """The lines that name a call, as the receiver knows it."""
+    changes: dict[int, bytes | None] = {}
+    for index in naming_lines(request):
+        written = request.value(index)
+        shown = call_shown(signer, hidden, to_callee, call_meant(signer, written))
+        if shown != written:
+            changes[index] = shown
+    return changes
+
+
+def replacing_there(worker: Any, request: Message) -> Message | None:
+    """An INVITE that names the call that it replaces as its receiver knows that.
+
+    None where it does, or no record knows the call.
+    """
+    if worker.dialogs is None:
+        return None
+    index = request.first_of(REPLACES)
+    written = request.value(index)
+    shown = meant = call_meant(worker.signer, written)
+    call_id, own, other = parts_of_name(meant)
+    for caller, callee in ((other, own), (own, other)):
+        dialog = worker.dialogs.open(key_of(call_id, caller))
+        record = None if dialog is None else dialog.record()
+        leg = None if record is None else record.callee(callee)
+        hidden = None if record is None or leg is None else hidden_with(record, leg)
+        if hidden is not None:
+            shown = call_shown(worker.signer, hidden, callee == own, meant)
+    return None if shown == written else parse(rewritten(request, {index: shown}))
+
+
+def naming_lines(request: Message) -> list[int]:
+    """The index of each line that names a call."""
+    return [index for name in NAMING for index in request.lines_named(name)]

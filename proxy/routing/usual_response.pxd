@@ -1,7 +1,0 @@
-"""Types of the short way of responses."""
-
-from proxy.routing.worker_context cimport WorkerContext
-
-
-cdef bint is_awaited(WorkerContext worker, bytes data, int listener) except -1
-cpdef bint passed_on(WorkerContext worker, bytes data, int listener) except -1

@@ -1,0 +1,61 @@
+"""The entry of `sipherd`: runs a command, and makes a sentence of what it fails by."""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from proxy.errors import ConfigError, ExitStatus, SipherdError
+from workers.cli.command_line import run_command
+from workers.supervisor.upgrade_environment import TRIAL, VARIABLE
+from workers.system.pure_python import choose_form
+
+PANIC = "PanicException"  # what modules written in Rust raise then, and no module exports
+INTERRUPTED = 130  # as shells say it
+
+
+def main() -> None:
+    """Run a command; what goes wrong on purpose is a sentence and an exit status."""
+    choose_form()
+    try:
+        try:
+            raise SystemExit(run_command(sys.argv[1:]))
+        finally:
+            print(end="", flush=True)
+    except ConfigError as error:
+        _give_back(" ".join(error.mistakes))
+        _fail(*error.mistakes, status=error.exit_status)
+    except SipherdError as error:
+        _give_back(str(error))
+        _fail(f"sipherd: {str(error).removesuffix('.')}.", status=error.exit_status)
+    except BrokenPipeError:  # such as `| head`, which has read enough
+        _give_back("nobody reads its output")
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    except OSError as error:
+        _give_back(str(error))
+        _fail(f"sipherd: {error.filename or 'the system'}: {os.strerror(error.errno or 0)}.")
+    except MemoryError:
+        _give_back("the system gives no memory")
+        _fail("sipherd: the system gives no memory.")
+    except KeyboardInterrupt:  # as `health --watch` is ended
+        _give_back("it was interrupted")
+        _fail(status=INTERRUPTED)
+    except BaseException as error:
+        _give_back(repr(error))
+        if isinstance(error, SystemError) or type(error).__name__ == PANIC:
+            _fail(f"sipherd: the interpreter failed, as it does for want of memory: {error}.")
+        raise
+
+
+def _give_back(reason: str) -> None:
+    """Where this program was to take over from a running one and fails: let that one go on."""
+    if VARIABLE in os.environ and TRIAL not in os.environ:
+        from workers.cli.start import give_back
+
+        give_back(reason)
+
+
+def _fail(*sentences: str, status: int = ExitStatus.FAILED) -> None:
+    for sentence in sentences:
+        print(sentence, file=sys.stderr)
+    raise SystemExit(status)

@@ -1,0 +1,482 @@
+"""The command line: what each command of `sipherd` takes, and what it does.
+
+Machines wait for some of them, so each loads what it needs when it is run.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from argparse import SUPPRESS, Action, ArgumentParser, HelpFormatter
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+from proxy.errors import ConfigError, SipherdError
+from workers.cli import quick_commands
+from workers.cli.quick_commands import DEFAULT_FILE
+from workers.settings.text_files import read_text
+from workers.settings.toml_file import runtime_dir
+
+if TYPE_CHECKING:
+    from workers.settings.sections import Config
+
+Work = TypeVar("Work", bound=Callable[..., int | None])
+WRONG_ARGUMENTS: Final = 2  # as argparse ends
+COLUMNS: Final = 78  # of help; to ask the terminal takes a module that is slow to load
+GROUPS: Final = {"table": "Look after table files.", "db": "Look after databases."}
+
+
+class Argument(NamedTuple):
+    """What `add_argument` of a parser is given."""
+
+    names: tuple[str, ...]
+    how: dict[str, Any]
+
+
+class Command(NamedTuple):
+    """One command: its name, behind that of its group, and what it runs with its arguments."""
+
+    name: str
+    work: Callable[..., int | None]
+    arguments: tuple[Argument, ...]
+    words: str  # of its usage, where it takes any, also those that look like options
+
+
+COMMANDS: Final[list[Command]] = []
+
+
+def command(name: str, *arguments: Argument, words: str = "") -> Callable[[Work], Work]:
+    """Make a function a command; its docstring is the help."""
+
+    def taken(work: Work) -> Work:
+        COMMANDS.append(Command(name, work, arguments, words))
+        return work
+
+    return taken
+
+
+def argument(*names: str, **how: Any) -> Argument:
+    """One that a command takes."""
+    return Argument(names, how)
+
+
+CONFIG: Final = argument(
+    *("-c", "--config"),
+    type=Path,
+    metavar="FILE",
+    default=DEFAULT_FILE,
+    help="the configuration file, else %(default)s",
+)
+USER: Final = argument("user", help="USER@DOMAIN, or USER of the first domain")
+
+
+class SayVersion(Action):
+    """`--version`, whatever follows it."""
+
+    def __call__(self, parser: ArgumentParser, *_: Any) -> None:
+        """Say it, and end."""
+        from workers.system.version import FOLDER, VERSION
+
+        print(f"sipherd {VERSION} in {FOLDER}")
+        parser.exit()
+
+
+def run_command(words: list[str]) -> int | None:
+    """Do what a command line asks for; the exit status."""
+    wanted = [each for each in COMMANDS if [each.name] == words[:1]]  # to read one is quicker
+    given, rest = _parser(wanted or COMMANDS).parse_known_args(words)
+    values = vars(given)
+    parser: ArgumentParser = values.pop("parser")
+    work: Callable[..., int | None] | None = values.pop("work", None)
+    if work is None:
+        parser.print_help(sys.stderr)
+        return WRONG_ARGUMENTS
+    if "words" in values:
+        if "--" in rest:
+            rest.remove("--")
+        values["words"] = rest
+    elif "config" in values and (files := [word for word in rest if Path(word).is_file()]):
+        print(f"sipherd: write `{parser.prog} -c {files[0]}`.", file=sys.stderr)
+        return WRONG_ARGUMENTS
+    elif rest:
+        parser.error(f"unknown arguments: {' '.join(rest)}")
+    return work(**values)
+
+
+def _parser(commands: list[Command]) -> ArgumentParser:
+    top = _described(ArgumentParser, "A SIP registrar and stateful proxy.", prog="sipherd")
+    top.add_argument(
+        "--version", action=SayVersion, nargs=0, default=SUPPRESS, help="say which this is"
+    )
+    groups = {"": top.add_subparsers(title="commands", metavar="COMMAND")}
+    for each in commands:
+        group, _, name = each.name.rpartition(" ")
+        if group not in groups:
+            about = GROUPS[group]
+            parser = _described(groups[""].add_parser, about, name=group, help=about)
+            groups[group] = parser.add_subparsers(title="commands", metavar="COMMAND")
+        about = each.work.__doc__ or ""
+        summary = about.partition("\n")[0].partition(". ")[0].removesuffix(".")
+        parser = _described(groups[group].add_parser, about, name=name, help=f"{summary}.")
+        parser.set_defaults(work=each.work)
+        for names, how in each.arguments:
+            parser.add_argument(*names, **how)
+        if each.words:
+            parser.usage = f"{parser.format_usage().partition(': ')[2].strip()} {each.words}"
+            parser.set_defaults(words=[])
+    return top
+
+
+def _described(make: Callable[..., ArgumentParser], about: str, **more: Any) -> ArgumentParser:
+    shape = partial(HelpFormatter, max_help_position=30, width=COLUMNS)
+    parser = make(
+        description=about, formatter_class=shape, add_help=False, allow_abbrev=False, **more
+    )
+    parser.add_argument("--help", action="help", default=SUPPRESS, help="show this and end")
+    parser.set_defaults(parser=parser)
+    return parser
+
+
+@command("run", CONFIG)
+def run(config: Path) -> None:
+    """Run the server in the foreground."""
+    quick_commands.run(config)
+
+
+@command("stop", CONFIG)
+def stop(config: Path) -> int:
+    """Stop the server and wait for its end. One that is frozen is killed."""
+    return quick_commands.stop(config)
+
+
+@command("reload", CONFIG)
+def reload(config: Path) -> int:
+    """Have the server read configuration and policy anew; say what came of it, status 1 if none."""
+    return quick_commands.reload(config)
+
+
+@command("check", CONFIG)
+def check(config: Path) -> None:
+    """Check a configuration and its policy. Each mistake is a sentence, and exit status 1."""
+    settings = _load(config)
+    from workers.settings.policy_script import compile_script, run_script
+    from workers.settings.script_slips import remarks_on, slips_of
+
+    file = settings.routing.script
+    code = compile_script(file)
+    script = run_script(code, file)
+    slips = slips_of(code, script, file, settings, doubts=True)
+    if mistakes := [*settings.streams.mistakes, *slips]:
+        raise ConfigError(mistakes)
+    print(f"{config}: no mistakes.")
+    if settings.tls.certificate is not None:
+        from workers.settings.certificates import Certificates
+
+        for sentence in Certificates(settings.tls).remarks(time.time()):
+            print(f"{config}: {sentence}.")
+    from workers.settings.cluster_rules import remarks
+    from workers.settings.readers import hidden_from_server, missing_music
+    from workers.supervisor.sockets import is_here
+
+    found = [*remarks(settings), *remarks_on(script, file, settings), *missing_music(settings)]
+    for sentence in (*found, *hidden_from_server(settings)):
+        print(f"{config}: {sentence}.")
+    for host in settings.listen.hosts:
+        if not is_here(host):
+            print(f"{config}: this machine does not have the address {host} now.")
+
+
+@command(
+    "keygen",
+    argument(
+        "file", nargs="?", type=Path, default="cluster.key", help="for the secret key: %(default)s"
+    ),
+    argument("--node", metavar="ID", default="ID", help="this node's id, for the line to paste"),
+)
+def keygen(file: Path, node: str) -> None:
+    """Make a pair of keys for [cluster]. If FILE is there, only the public one is printed."""
+    from workers.clusterer import keys
+    from workers.settings.cluster import read_secret_key
+
+    if file.exists():
+        public = keys.public_key(read_secret_key(file))
+        print(f"{file} is there already and stays.")
+    else:
+        public = keys.generate(file)
+        print(f"{file} holds the secret key: it stays on this node, as [cluster] key_file.")
+    print(f"The public key is {public}")
+    print("On every other node, in [cluster]:")
+    print(f'peer_keys = {{ {node} = "{public}" }}')
+
+
+@command(
+    "convert",
+    argument("script", type=Path, help="opensips.cfg or kamailio.cfg"),
+    argument(
+        *("-o", "--output"),
+        dest="folder",
+        type=Path,
+        metavar="FOLDER",
+        default="converted",
+        help="for the new files: %(default)s",
+    ),
+    argument(
+        *("-A", "--define"),
+        dest="names",
+        action="append",
+        metavar="NAME[=VALUE]",
+        default=[],
+        help="define a name, as Kamailio's -A does",
+    ),
+    argument(
+        "--compare",
+        metavar="PROGRAM",
+        help="write nothing: play calls to kamailio or opensips and to this server",
+    ),
+)
+def convert(script: Path, folder: Path, names: list[str], compare: str | None) -> int:
+    """Make a policy and its settings of a script for OpenSIPS or Kamailio."""
+    from workers.convert.command import run as convert_script
+
+    return convert_script(script, folder, names, compare)
+
+
+@command("ctl", CONFIG, words="METHOD [VALUE ...]")
+def ctl(config: Path, words: list[str]) -> int:
+    """Ask a running server; prints tables at a terminal, else JSON.
+
+    `help` lists the methods, `help METHOD` explains one, `help statistics` says what is counted.
+    Values stand in their order, or as key=value.
+    """
+    if not words:
+        print("sipherd: name a method: `sipherd ctl help` lists them.", file=sys.stderr)
+        return WRONG_ARGUMENTS
+    return quick_commands.ctl(config, words[0], words[1:])
+
+
+@command(
+    "health",
+    CONFIG,
+    argument("--watch", action="store_true", help="go on, with a line per change"),
+)
+def health(config: Path, watch: bool) -> int:
+    """Say whether the server serves: status 0 yes, 1 no, 2 yes, but others may have more."""
+    return quick_commands.health(config, watch)
+
+
+@command("pid", CONFIG)
+def pid(config: Path) -> int:
+    """Print the process number that signals go to; status 3 if no server runs."""
+    return quick_commands.pid(config)
+
+
+@command("db create", CONFIG)
+def db_create(config: Path) -> None:
+    """Make missing tables in each database of [storage] urls."""
+    from workers.storage import setup
+
+    _each_database(config, setup.create)
+
+
+@command("db upgrade", CONFIG)
+def db_upgrade(config: Path) -> None:
+    """Make missing tables and columns, and enter the versions."""
+    from workers.storage import setup
+
+    _each_database(config, setup.upgrade)
+
+
+@command("db check", CONFIG)
+def db_check(config: Path) -> None:
+    """Say what each database lacks, which rows cannot be used, and what would differ from OpenSIPS.
+
+    Exit status 1 when anything is missing or cannot be used.
+    """
+    from workers.storage import setup
+    from workers.storage.gateway_tables import faulty_rows
+    from workers.storage.opensips_habits import habits
+
+    if _each_database(config, setup.check):
+        raise SystemExit(1)
+    settings = _load(config)
+    faults = 0
+    for url in settings.storage.sql_urls:
+        number = settings.storage.urls.index(url)
+        for sentence in faulty_rows(url, settings):
+            print(f"database {number}: {sentence}.")
+            faults += 1
+        for sentence in habits(url, settings):
+            print(f"database {number}: differs from OpenSIPS: {sentence}.")
+    if faults:
+        raise SystemExit(1)
+
+
+@command("db add-user", USER, CONFIG)
+def db_add_user(user: str, config: Path) -> None:
+    """Add a user, or change a password. It is asked for, or the first line of the input."""
+    from workers.storage import subscribers
+
+    settings = _load(config)
+    name, domain = subscribers.parse_user(user, _own_domains(settings))
+    password = _asked_password()
+    realm = settings.auth.realm or domain
+    _database_with_tables(settings)
+    is_kept, is_changed = settings.auth.calculate_ha1, False
+    try:
+        for url in settings.storage.sql_urls:
+            done = subscribers.add_user(url, name, domain, realm, password, is_kept)
+            is_changed = True
+            print(f"{done}.")
+    finally:  # also where a later database is away
+        if is_changed:
+            _tell_server(config, "auth_drop", {"user": name, "realm": domain})
+
+
+@command("db remove-user", USER, CONFIG)
+def db_remove_user(user: str, config: Path) -> None:
+    """Remove a user, with aliases and registered phones. Exit status 1 if there is none."""
+    from workers.storage import subscribers
+
+    settings = _load(config)
+    name, domain = subscribers.parse_user(user, _own_domains(settings))
+    _database_with_tables(settings)
+    is_found = False
+    try:
+        for url in settings.storage.sql_urls:
+            is_found |= subscribers.remove_user(url, name, domain)
+        if not is_found:
+            raise SipherdError(f"there is no user {name}@{domain}")
+        print(f"{name}@{domain} removed.")
+    finally:  # also where a later database is away
+        if is_found:
+            _tell_server(config, "auth_drop", {"user": name, "realm": domain})
+            _tell_server(config, "ul_rm", {"table_name": "location", "aor": f"{name}@{domain}"})
+
+
+@command("db users", CONFIG)
+def db_users(config: Path) -> None:
+    """List the users, one a line."""
+    from workers.storage import subscribers
+
+    for user in subscribers.users(_database_with_tables(_load(config))):
+        print(user)
+
+
+def _load(config: Path) -> Config:
+    from workers.settings.file import load
+
+    return load(config)
+
+
+def _asked_password() -> str:
+    """The first line of the input, or what somebody at a terminal types twice."""
+    try:
+        password = _typed_twice() if sys.stdin.isatty() else sys.stdin.readline().rstrip("\r\n")
+        password.encode()
+    except EOFError:
+        raise SipherdError("no password was given") from None
+    except UnicodeError:
+        raise SipherdError("the password is not UTF-8, as phones hash it") from None
+    return password
+
+
+def _typed_twice() -> str:
+    from getpass import getpass
+
+    while True:
+        password = getpass()
+        if password and getpass("Once more: ") == password:
+            return password
+        print("That was empty, or not the same twice.", file=sys.stderr)
+
+
+def _own_domains(settings: Config) -> tuple[str, ...]:
+    """The first is that of users who are named without one."""
+    return settings.node.domains or (settings.listen.udp[0].host,)
+
+
+def _tell_server(config: Path, method: str, params: dict[str, str]) -> None:
+    """Have the server forget what has changed, if it runs; what it does not know is no failure."""
+    from workers.control.client import NotRunning, ask
+
+    with suppress(NotRunning):
+        ask(runtime_dir(config), method, params)
+
+
+@command("db rows", CONFIG)
+def db_rows(config: Path) -> None:
+    """List what users, domains, addresses and gateways there are, for `db diff` on another node."""
+    for line in _provisioned(_load(config)):
+        print(line)
+
+
+@command(
+    "db diff",
+    argument(
+        "file", nargs="?", type=Path, help="what `sipherd db rows` printed there; else the input"
+    ),
+    CONFIG,
+)
+def db_diff(file: Path | None, config: Path) -> None:
+    """Say where the database of another node differs: ssh NODE sipherd db rows | sipherd db diff.
+
+    Exit status 1 when anything does.
+    """
+    from workers.storage import setup
+
+    if file is None and sys.stdin.isatty():
+        raise SipherdError(setup.HOW_TO_COMPARE)
+    there = setup.read_listing((read_text(file) if file else sys.stdin.read()).split("\n"))
+    found = setup.differences(setup.read_listing(_provisioned(_load(config))), there)
+    for sentence in found or ["no differences"]:
+        print(f"{sentence}.")
+    if found:
+        raise SystemExit(1)
+
+
+def _provisioned(config: Config) -> list[str]:
+    """The rows that nodes share, or would share."""
+    from proxy.storage.provisioned import USUAL
+    from workers.storage import setup
+
+    url = _database_with_tables(config)
+    return setup.listing(url, config.cluster.provisioned or USUAL)
+
+
+def _database_with_tables(config: Config) -> str:
+    """The first database that can have users and all else that is not a registration."""
+    if not config.storage.sql_urls:
+        raise SipherdError("Users and domains need an SQL database in [storage] urls.")
+    return config.storage.sql_urls[0]
+
+
+def _each_database(config: Path, work: Callable[[str], list[str]]) -> int:
+    """Do `work` on each database and print what it says; how much it had to say."""
+    said = 0
+    for number, url in enumerate(_load(config).storage.urls):
+        sentences = work(url)
+        for sentence in sentences or ["nothing to do"]:
+            print(f"database {number}: {sentence}.")
+        said += len(sentences)
+    return said
+
+
+@command("table check", argument("file", nargs="?", type=Path, help="a table file"), CONFIG)
+def table_check(file: Path | None, config: Path) -> None:
+    """Verify a table file and say what was found. Exit status 1 when something is wrong."""
+    from proxy.shm.repair import check as check_file
+    from workers.tables.location import LOCATION
+
+    if file is None:
+        file = runtime_dir(config) / LOCATION
+    report = check_file(str(file))
+    for fault in report.faults:
+        print(f"{file}: {fault}")
+    figures = ", ".join(f"{value} {name}" for name, value in report.figures().items())
+    verdict = "no faults" if report.ok else f"{len(report.faults)} faults"
+    print(f"{file}: {verdict}; {figures}{'; in use' if report.in_use else ''}.")
+    if not report.ok:
+        raise SystemExit(1)

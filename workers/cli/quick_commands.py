@@ -1,0 +1,314 @@
+"""`sipherd run`, `stop`, `health`, `pid` and `ctl`, which begin at once: machines wait for them."""
+
+from __future__ import annotations
+
+import gc
+import json
+import os
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final, NoReturn
+
+from proxy.errors import ConfigError, ExitStatus
+from workers.settings.toml_file import data_of, runtime_dir, text_of
+from workers.supervisor.upgrade_environment import VARIABLE
+from workers.system.priority import raise_priority
+from workers.system.terminal_json import plain_json
+
+USUAL_FILES: Final = (Path("conf/sipherd.toml"), Path("/etc/sipherd/sipherd.toml"))
+DEFAULT_FILE: Final = next(filter(os.path.exists, USUAL_FILES), USUAL_FILES[-1])
+
+
+def run(config: Path) -> NoReturn:
+    """Run the server in the foreground; the process ends with it."""
+    if VARIABLE not in os.environ:
+        _refuse_slips(config.absolute())
+        raise_priority()  # while all is loaded, too: phones wait for it
+    gc.disable()  # all that is loaded and made until the first fork stays
+    from workers.cli import start
+
+    os._exit(start.run(config))  # whoever waits for it need not wait until modules are taken apart
+
+
+def _refuse_slips(file: Path) -> None:
+    """Say what is no TOML before all is loaded: another node may be waiting for its turn."""
+    try:
+        data_of(file, text_of(file))
+    except ConfigError as error:
+        error.exit_status = ExitStatus.BAD_CONFIGURATION
+        raise
+
+
+def stop(config: Path) -> int:
+    """End the server, and wait until it has."""
+    from workers.control.stop import stop as stop_server
+
+    stop_server(runtime_dir(config))
+    return 0
+
+
+def reload(config: Path) -> int:
+    """Have the server read its files anew, and say what came of it."""
+    from workers.control.reload import reload as reload_server
+
+    outcome = reload_server(runtime_dir(config))
+    if outcome.refused:
+        print(*outcome.refused, "Nothing has changed.", sep="\n", file=sys.stderr)
+        return ExitStatus.FAILED
+    changed = outcome.changed.replace(",", ", ")
+    print(f"reloaded: edition {outcome.edition}, changed: {changed}")
+    return 0
+
+
+def health(config: Path, watch: bool = False) -> int:
+    """Say how the server of a configuration is: one line, and its number.
+
+    With `watch` there is a line, with the number before it, whenever the number changes.
+    """
+    from workers.control.health import HealthStatus, changes, look
+
+    try:
+        folder = runtime_dir(config)
+    except ConfigError as error:
+        print(*error.mistakes, sep="\n", file=sys.stderr)
+        return HealthStatus.UNKNOWN
+    for found in changes(folder) if watch else ():
+        sys.stdout.write(f"{found.status} {found.why}\n")  # at once: a script may be waiting
+        sys.stdout.flush()
+    found = look(folder)
+    print(found.why)
+    return found.status
+
+
+def pid(config: Path) -> int:
+    """Print the process number of the supervisor, to send signals to."""
+    from workers.tables.folder import owner_of
+
+    folder = runtime_dir(config)
+    owner = owner_of(folder)
+    if not owner:
+        print(f"sipherd: no server runs in {folder}.", file=sys.stderr)
+        return ExitStatus.NOT_RUNNING
+    print(owner)
+    return 0
+
+
+def ctl(config: Path, method: str, params: list[str]) -> int:
+    """Ask a running server, and print its answer: JSON, but for people at a terminal."""
+    if method == "help":
+        return _help(" ".join(params).removeprefix("mi_cmd="))
+    from workers.control.client import ask
+
+    try:
+        folder = runtime_dir(config)
+    except ConfigError as error:
+        error.exit_status = ExitStatus.BAD_CONFIGURATION
+        raise
+    answer = ask(folder, method, parse_params(params))
+    if "error" in answer:
+        _print_refusal(answer["error"])
+        return ExitStatus.FAILED
+    if os.isatty(1):
+        result = answer["result"]
+        columns = os.get_terminal_size(1).columns or COLUMNS
+        if method in DUMPS:
+            result = fitted(phones_in(result), columns)
+        elif method == "phone_list":
+            result["Phones"] = fitted(result["Phones"], columns - len(STEP))
+        print(*lines_of(result), sep="\n")
+    else:
+        print(_indented(answer["result"]))
+    return 0
+
+
+def _help(subject: str) -> int:
+    """Say what commands and statistics there are, whether a server runs or not."""
+    from workers.control.commands import explain
+    from workers.control.commands.command import CommandError
+
+    try:
+        texts = explain(subject)
+    except CommandError as error:
+        _print_refusal({"code": error.code, "message": str(error), "data": error.advice})
+        return ExitStatus.FAILED
+    if os.isatty(1):
+        print(*paragraphs(texts, os.get_terminal_size(1).columns or COLUMNS), sep="\n")
+    else:
+        print(_indented(texts))
+    return 0
+
+
+def paragraphs(texts: dict[str, str], width: int) -> Iterator[str]:
+    """Each text beside its name, in lines of this width."""
+    from textwrap import wrap
+
+    margin = max(map(len, texts)) + len(GAP)
+    for name, text in texts.items():
+        for line in wrap(text, max(width - margin, COLUMNS // 4), break_long_words=False):
+            yield f"{name:{margin}}{line}"
+            name = ""
+
+
+def _print_refusal(error: dict[str, Any]) -> None:
+    if os.isatty(2):
+        advice = error.get("data", "")
+        print(f"sipherd: {str(error['message']).removesuffix('.')}. {advice}", file=sys.stderr)
+    else:
+        text = json.dumps({"error": error}, ensure_ascii=not _is_utf8())
+        print(plain_json(text.encode()).decode(), file=sys.stderr)
+
+
+def _indented(value: Any) -> str:
+    """JSON that can be read as well as the encoding allows."""
+    if not _is_utf8():
+        return json.dumps(value, indent=2)
+    import orjson  # writes thousands of gateways in a twentieth of the time
+
+    return plain_json(orjson.dumps(value, option=orjson.OPT_INDENT_2)).decode()
+
+
+def _is_utf8() -> bool:
+    return sys.stdout.encoding == "utf-8"
+
+
+_NAMED = re.compile(r"([A-Za-z_][A-Za-z0-9_]*)=(.*)", re.DOTALL)
+
+
+def parse_params(words: list[str]) -> list[Any] | dict[str, Any]:
+    """The parameters of `key=value …`, or of plain values in the command's own order."""
+    named = [_NAMED.fullmatch(word) for word in words]
+    if not all(named):
+        return [_value(word) for word in words]
+    params: dict[str, Any] = {}
+    for match in named:
+        assert match is not None
+        key, value = match[1], _value(match[2])
+        if key in params:
+            held = params[key]
+            params[key] = [*held, value] if isinstance(held, list) else [held, value]
+        else:
+            params[key] = value
+    return params
+
+
+def _value(text: str) -> Any:
+    """Text as it stands, or the JSON list or object it spells."""
+    if text[:1] in {"[", "{"}:
+        try:
+            return json.loads(text)
+        except ValueError:
+            return text
+    return text
+
+
+DUMPS: Final = ("ul_dump", "usrloc:dump")
+COLUMNS: Final = 80  # where a terminal does not know
+CUT: Final = ".."
+Rows = list[dict[str, Any]]
+
+
+def phones_in(dump: dict[str, Any]) -> Rows:
+    """A line for each contact; `ul_show_contact` tells the rest."""
+    return [
+        {
+            "AOR": phone["AOR"],
+            "Contact": str(each.get("Received") or each["Contact"])
+            .rpartition("@")[2]
+            .removeprefix("sip:")
+            .partition(";")[0],
+            "Expires": each["Expires"],
+            "User-agent": each["User-agent"],
+        }
+        if each
+        else {"AOR": phone["AOR"]}
+        for domain in dump["Domains"]
+        for phone in domain["AORs"]
+        for each in phone.get("Contacts", [{}])
+    ]
+
+
+def fitted(rows: Rows, width: int) -> Rows:
+    """The same with the longest columns cut until a line has room."""
+    names = list(rows[0]) if rows else []
+    sizes = {name: max(len(_cell(each[name])) for each in (*rows, {name: name})) for name in names}
+    while sum(sizes.values()) + len(GAP) * (len(names) - 1) > width > len(CUT) * len(names):
+        sizes[max(names, key=lambda name: sizes[name])] -= 1
+    return [{name: _cut(each[name], sizes[name]) for name in names} for each in rows]
+
+
+def _cut(value: Any, size: int) -> Any:
+    text = _cell(value)
+    return value if len(text) <= size else text[: size - len(CUT)] + CUT
+
+
+NUMBERS: Final = (int, float, type(None))
+GAP: Final = "  "
+STEP: Final = "    "
+NOTHING: Final = "-"
+
+
+def lines_of(value: Any, indent: str = "") -> Iterator[str]:
+    """The lines of a result in JSON's terms."""
+    if value in ({}, []):
+        yield f"{indent}none"
+    elif isinstance(value, dict):
+        yield from _lines_of_fields(value, indent)
+    elif not isinstance(value, list):
+        yield indent + _cell(value)
+    elif not all(isinstance(each, dict) for each in value):
+        for each in value:
+            yield from lines_of(each, indent)
+    elif all(_is_plain(cell) for each in value for cell in each.values()):
+        names = list(dict.fromkeys(name for each in value for name in each))
+        rows = [[each.get(name) for name in names] for each in value]
+        yield from _columns([names, *rows], indent)
+    else:
+        for number, each in enumerate(value):
+            if number:
+                yield ""
+            yield from _lines_of_fields(each, indent)
+
+
+def _lines_of_fields(fields: dict[str, Any], indent: str) -> Iterator[str]:
+    """What is short in two columns, then each of the others below its name."""
+    plain = [(name, value) for name, value in fields.items() if _is_plain(value)]
+    width = max((len(_cell(name)) for name, _ in plain), default=0)
+    for name, value in plain:
+        yield f"{indent}{_cell(name).ljust(width)}{GAP}{_cell(value)}"
+    for name, value in fields.items():
+        if len(fields) == 1 and not plain:
+            yield from lines_of(value, indent)
+        elif not _is_plain(value):
+            yield f"{indent}{_cell(name)}:"
+            yield from lines_of(value, indent + STEP)
+
+
+def _is_plain(value: Any) -> bool:
+    """Whether it fits into a line."""
+    if isinstance(value, list):
+        return not any(isinstance(each, dict | list) for each in value)
+    return not isinstance(value, dict) or not value
+
+
+def _columns(rows: list[list[Any]], indent: str) -> Iterator[str]:
+    """Below the first row, numbers stand at the right of their column and words at its left."""
+    columns = []
+    for cells in zip(*rows, strict=True):
+        texts = [_cell(each) for each in cells]
+        width = max(map(len, texts))
+        is_number = all(type(each) in NUMBERS for each in cells[1:])
+        columns.append([each.rjust(width) if is_number else each.ljust(width) for each in texts])
+    for line in zip(*columns, strict=True):
+        yield (indent + GAP.join(line)).rstrip()
+
+
+def _cell(value: Any) -> str:
+    """One line; what would steer the terminal stands there as its code."""
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, list | dict):
+        return ", ".join(map(_cell, value)) or NOTHING
+    text = NOTHING if value is None or value == "" else str(value)
+    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)

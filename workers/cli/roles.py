@@ -1,0 +1,54 @@
+"""The rows of the child table: a new kind of process is one row here."""
+
+from __future__ import annotations
+
+from workers import clusterer, storage
+from workers.runtime.child import ChildSpec
+from workers.settings.sections import Config
+from workers.system.stream_listeners import endpoints_of
+from workers.tables.streams import STREAMS
+
+STORAGE_GRACE_S = 10.0  # the last changes have to be written
+
+CLUSTERER_GRACE_S = 4.0  # other nodes have to hear of the last changes
+
+LONGEST_COMMAND_S = 30.0  # ds_reload waits for a read that began after it
+
+
+def child_specs(config: Config) -> list[ChildSpec]:
+    """The children of a node, workers last so that their number may grow."""
+    grace_s = config.workers.grace_seconds
+    optional = []
+    if config.uses_lookups:
+        optional.append(ChildSpec("lookups", "workers.lookups.process", grace_s=grace_s))
+    if config.uses_storage:
+        patience_s = grace_s + STORAGE_GRACE_S
+        optional.append(ChildSpec("storage", storage.run, grace_s=patience_s, is_awaited=True))
+    if config.dialog.enabled:
+        optional.append(ChildSpec("notifier", "workers.notifier.process", grace_s=grace_s))
+    if config.cluster.is_used:
+        optional.append(ChildSpec("clusterer", clusterer.run, grace_s=grace_s + CLUSTERER_GRACE_S))
+    if endpoints_of(config):
+        optional.append(
+            ChildSpec(
+                STREAMS,
+                "workers.streams.process",
+                count=config.streams.processes,
+                grace_s=grace_s,
+            )
+        )
+    return [
+        *optional,
+        ChildSpec("timekeeper", "workers.timekeeper.process", grace_s=grace_s),
+        ChildSpec("tracer", "workers.tracer.process", grace_s=grace_s),
+        ChildSpec(
+            "control", "workers.control.process", grace_s=grace_s, last_work_s=LONGEST_COMMAND_S
+        ),
+        ChildSpec(
+            "udp worker",
+            "workers.udp.process",
+            count=config.workers.udp,
+            reads_sockets=True,
+            grace_s=grace_s,
+        ),
+    ]

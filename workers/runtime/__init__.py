@@ -1,0 +1,1 @@
+"""Building blocks that several processes share: logs, mailboxes, revisions, gateway state."""

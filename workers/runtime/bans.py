@@ -1,0 +1,116 @@
+"""Whom the flood guard bans: who sends too much, and whom the policy does not want."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from proxy.limits import counters as ids
+from proxy.limits.source import Trusted, source_of, source_text
+from proxy.script_tables.table import ScriptTable, Writer
+from proxy.shm.history import Event, EventKind
+from proxy.shm.process_table import Counters
+from proxy.shm.sources import Sources
+from proxy.versions.hlc import HybridClock
+from workers.runtime.child import Child
+from workers.runtime.logs import Log
+from workers.system.clocks import monotonic_ms, wall_ms
+from workers.tables.script_tables import BANNED
+
+LONGEST_S: Final = 315_360_000  # ten years
+COUNTED_S: Final = 60  # wrong passwords
+WRONG: Final = "wrong"  # before an address: how many it has sent
+
+
+class Bans:
+    """Decides about a source that has just gone over a limit, or that the policy does not want.
+
+    What goes over the limit for datagrams is banned by this node, the others by all: `shared` has
+    for how long, and counts wrong passwords.
+    """
+
+    def __init__(
+        self,
+        sources: Sources,
+        trusted: Trusted,
+        seconds: int,
+        counters: Counters,
+        log: Log,
+        shared: ScriptTable | None = None,
+        wrong_passwords: int = 0,
+    ) -> None:
+        self._sources = sources
+        self._trusted = trusted
+        self._seconds = seconds
+        self._counters = counters
+        self._log = log
+        self._shared = shared
+        self._wrong_passwords = wrong_passwords
+
+    def over(self, source: int, now_ms: int) -> None:
+        """Ban the source unless it is trusted."""
+        if source in self._trusted:
+            return
+        passed_s = max(now_ms % self._sources.unit, 1) / 1_000
+        rate = round((self._sources.density + 1) / passed_s)
+        self._ban(source, self._seconds, now_ms, rate=rate)
+
+    def ban(self, address: str, seconds: float, reason: str = "policy") -> bool:
+        """Have all nodes drop what an address sends; False for one that is trusted."""
+        source = source_of(address)
+        if not 0 < seconds <= LONGEST_S:
+            raise ValueError(f"a ban lasts up to {LONGEST_S} seconds, not {seconds}")
+        if source in self._trusted:
+            return False
+        now_ms, shared, name = monotonic_ms(), self._shared, source_text(source)
+        if shared is not None:
+            is_known = shared.get(name) is not None
+            shared.set(name, reason, seconds)
+            if is_known:  # as one of a list that is read again and again
+                return self._sources.keep_out(source, now_ms + int(1_000 * seconds), now_ms)
+        return self._ban(source, seconds, now_ms, reason=reason)
+
+    def lift(self, source: int) -> bool:
+        """End a ban; False when there is none."""
+        is_shared = self._shared is not None and self._shared.remove(source_text(source))
+        return self._sources.lift(source, monotonic_ms()) or is_shared
+
+    def note_wrong_password(self, address: str) -> None:
+        """Count one, and ban who has sent too many within a minute, at whichever nodes."""
+        if not self._wrong_passwords or self._shared is None:
+            return
+        source = source_of(address)
+        if source in self._trusted:
+            return
+        name = f"{WRONG} {source_text(source)}"
+        if self._shared.increment(name) >= self._wrong_passwords:
+            self._shared.remove(name)
+            self.ban(address, self._seconds, "wrong passwords")
+
+    def _ban(self, source: int, seconds: float, now_ms: int, **why: object) -> bool:
+        name = source_text(source).encode()
+        banned_ms = int(seconds * 1_000)
+        # First, for the next one does it again if this process is killed here.
+        self._log.keep(Event(EventKind.BANNED, wall_ms(), name, source=name, duration_ms=banned_ms))
+        if not self._sources.keep_out(source, now_ms + banned_ms, now_ms):
+            return False
+        self._counters.add(ids.FLOOD_BANS, 1)
+        self._log.warning("source banned", source=name, **why, seconds=seconds)
+        return True
+
+
+def bans_of(child: Child) -> Bans | None:
+    """Who decides, with the table that all nodes share; None where the guard is off."""
+    settings, sources = child.config.flood, child.tables.sources
+    if sources is None:
+        return None
+    counters = child.tables.slots.counters(child.slot)
+    writer = Writer(child.config.node.id, HybridClock(), wall_ms, counters)
+    return Bans(
+        sources,
+        Trusted(settings.trusted),
+        settings.remove_latency,
+        counters,
+        child.log,
+        ScriptTable(BANNED, child.tables.scripts[BANNED], COUNTED_S, writer),
+        settings.wrong_passwords,
+    )

@@ -1,0 +1,301 @@
+"""The gateways of this node: those of [gateways], and those that stand in the database's tables.
+
+Whoever needs them - workers, the timekeeper, commands - makes them from the same two sources, and
+finds what is known of each in the shared table.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import orjson
+
+from proxy.cluster.destinations import WANTED, Destinations, Fact
+from proxy.errors import ShmError, TableFull
+from proxy.gateways.choice import ORDERS
+from proxy.gateways.gateway import ACCOUNT, Gateway, GatewayEntry, GatewaySet
+from proxy.gateways.route_book import RouteBook
+from proxy.gateways.routes import Carrier, Router, Rule
+from proxy.shm.arena import Arena
+from proxy.shm.gateway_table import DISABLED, GatewayTable
+from proxy.sip.uri import Uri, parse_uri
+from workers.settings import gateways as settings
+
+if TYPE_CHECKING:
+    from proxy.core.context import WorkerContext
+    from proxy.features.gateways.failover import Gateways
+
+DISPATCHER: Final = "dispatcher"  # the table whose priority only says who follows
+ROUTING: Final = "dr_gateways"  # the table whose gateways have rules
+WHOLE: Final = {ROUTING, "registrant"}  # tables that are one set
+# What a section and the record of a gateway have by the same name.
+ALIKE: Final = settings.GatewaySettings.model_fields.keys() & {*GatewayEntry._fields}
+
+
+@dataclass(frozen=True, slots=True)
+class Group:
+    """One set as it is published; `table` and `number` say where it stands in a database."""
+
+    order: str
+    probe: int
+    keep_uri: bool
+    table: str = ""
+    number: int = 0
+    members: list[GatewayEntry] = field(default_factory=list)
+
+
+Groups = dict[str, Group]
+
+
+def book_file(folder: Path, generation: int) -> Path:
+    """What was read from the tables the n-th time."""
+    return folder / f"gateways-{generation}.book"
+
+
+class GatewaySource:
+    """Where one process finds the gateways; `groups` as they were when it looked last."""
+
+    def __init__(self, folder: Path, table: GatewayTable) -> None:
+        self._folder = folder
+        self._table = table
+        self._sets: Mapping[str, settings.GatewaySetSettings] | None = None
+        self._generation = 0
+        self.book: RouteBook | None = None
+        self.read: dict[str, Any] = {}
+        self.groups: Groups = {}
+
+    def look(self, sets: Mapping[str, settings.GatewaySetSettings]) -> bool:
+        """Look at both sources; True when anything in them is new."""
+        generation = self._table.generation
+        if is_same(sets, self._sets):
+            self._sets = sets
+        if sets is self._sets and generation == self._generation:
+            return False
+        if generation != self._generation:
+            try:
+                path = book_file(self._folder, generation)
+                self.book = RouteBook(Arena.join(str(path)))
+            except ShmError:  # its writer is just being replaced, or has written the next one
+                if sets is self._sets:
+                    return False
+            else:
+                self._generation = generation
+                self.read = orjson.loads(self.book.text)
+        self._sets = sets
+        self.groups = groups_of(sets, self.read)
+        return True
+
+    @property
+    def carriers(self) -> list[GatewayEntry]:
+        """What stands in dr_carriers, by name and whether it is enabled there."""
+        read = self.read.get("carriers", {})
+        return [carrier_entry(name, Carrier(*each).enabled) for name, each in read.items()]
+
+
+def is_same(
+    sets: Mapping[str, settings.GatewaySetSettings],
+    others: Mapping[str, settings.GatewaySetSettings] | None,
+) -> bool:
+    """Whether two configurations have the same gateways, in the same order."""
+    return sets is others or (
+        sets == others and all([*each.members] == [*others[n].members] for n, each in sets.items())
+    )
+
+
+def groups_of(sets: Mapping[str, settings.GatewaySetSettings], read: Mapping[str, Any]) -> Groups:
+    """The sets of the configuration, and those that its tables have come to.
+
+    What any section says of an account at a gateway holds for this in all sets.
+    """
+    groups: Groups = {}
+    later = read.get("later", {})
+    has_tables = any(each.table for each in sets.values())
+    described = [each for group in sets.values() if has_tables for each in group.members.items()]
+    accounts = {name: account_of(entry_of(name, member)) for name, member in described}
+    for title, each in sets.items():
+        options = (each.order, each.probe, each.keep_uri)
+        if not each.table:
+            members = [entry_of(name, member) for name, member in each.members.items()]
+            groups[title] = Group(*options, members=members)
+            continue
+        numbered = read.get("groups", {}).get(title, {})
+        if read and each.table in WHOLE:
+            numbered = numbered or {0: []}  # an empty table is there as well
+        for number, rows in numbered.items():
+            name = title if each.table in WHOLE else f"{title}:{number}"
+            members = [
+                entry._replace(**{**later.get(entry.name, {}), **accounts.get(entry.name, {})})
+                for entry in (GatewayEntry(*row) for row in rows)
+            ]
+            if each.table == DISPATCHER:
+                members.sort(key=lambda entry: entry.priority)
+            groups[name] = Group(*options, each.table, int(number), members)
+    return groups
+
+
+def account_of(entry: GatewayEntry) -> dict[str, str]:
+    """What a section says of us at a gateway, wherever that stands."""
+    said = {*ACCOUNT} - {"uri", "socket"} if entry.username else ()
+    named = ("our_name",) if entry.our_name else ()
+    return {each: getattr(entry, each) for each in (*said, *named)}
+
+
+def entry_of(name: str, member: settings.GatewaySettings) -> GatewayEntry:
+    """A member that stands in the configuration."""
+    user, uri = member.username, parse_uri(member.uri.encode())
+    at_gateway = "sip:" + f"{user}@" * bool(user) + uri.host.decode()
+    aor = member.aor or (f"sip:{user}" if "@" in user else at_gateway)
+    entry = GatewayEntry(name, **{each: getattr(member, each) for each in ALIKE})
+    return entry._replace(
+        socket="" if member.listener is None else str(member.listener),
+        register=member.register_seconds,
+        registrar=member.registrar or ("" if aor == at_gateway else domain_of(aor)),
+        aor=aor,
+        contact=member.contact or contact_by_name(aor, member.our_name, uri),
+    )
+
+
+def contact_by_name(aor: str, our_name: str, gateway: Uri) -> str:
+    """Where a gateway is to call us that knows us by a name; nothing for others."""
+    if not our_name:
+        return ""
+    way = "tls" if gateway.scheme == b"sips" else gateway.transport.decode()
+    user = aor.partition(":")[2].rpartition("@")[0]
+    return "sip:" + f"{user}@" * bool(user) + our_name + f";transport={way}" * bool(way)
+
+
+def domain_of(aor: str) -> str:
+    """The URI of the domain that an address of record belongs to (RFC 3261 §10.2)."""
+    scheme, _, rest = aor.partition(":")
+    return f"{scheme}:{rest.rpartition('@')[2].partition(';')[0]}"
+
+
+def entries(groups: Groups) -> Iterator[GatewayEntry]:
+    """Every gateway once."""
+    seen = set()
+    for group in groups.values():
+        for entry in group.members:
+            if entry.name not in seen:
+                seen.add(entry.name)
+                yield entry
+
+
+def gateways_from(
+    source: GatewaySource, table: GatewayTable, uniform: Callable[[], float] = random.random
+) -> Gateways:
+    """What a worker's policies can bring requests to."""
+    from proxy.features.gateways.failover import (
+        Gateways,  # with all of routing, which only workers load
+    )
+
+    now = int(time.time())
+    made: dict[
+        tuple[GatewayEntry, bool], Gateway
+    ] = {}  # one name may have a prefix in one set only
+    sets = {}
+    router = None
+    for title, group in source.groups.items():
+        members = []
+        for entry in group.members:
+            found = made.get((entry, group.keep_uri))
+            if found is None:
+                try:
+                    row = table.claim(entry.name.encode(), now)
+                except TableFull:
+                    continue
+                found = made[entry, group.keep_uri] = Gateway(entry, row, group.keep_uri)
+            members.append(found)
+        by_turns = group.table == DISPATCHER
+        sets[title] = GatewaySet(members, ORDERS[group.order], by_turns)
+        if group.table == ROUTING and source.book is not None:
+            router = router_from(source.book, source.read, members, table)
+    gateways = Gateways(sets, table, uniform, router)
+    for name in (name for each in entries(source.groups) for name in each.counted_apart):
+        with suppress(ShmError):
+            table.claim(name, now)
+    return gateways
+
+
+def router_from(
+    book: RouteBook, read: Mapping[str, Any], members: list[Gateway], table: GatewayTable
+) -> Router:
+    """The rules of dr_rules over the gateways of dr_gateways."""
+    carriers = {name: Carrier(*each) for name, each in read["carriers"].items()}
+    now, rows = int(time.time()), {}
+    for name in carriers:
+        with suppress(TableFull):
+            rows[name] = table.claim(carrier_entry(name, True).name.encode(), now)
+
+    def is_enabled(name: str) -> bool:
+        return not table.is_disabled(rows[name]) if name in rows else carriers[name].enabled
+
+    gateways = {each.name: each for each in members}
+    return Router(book, gateways, carriers, read["users"], rules_from, is_enabled)
+
+
+def carrier_entry(name: str, enabled: bool) -> GatewayEntry:
+    """A carrier of dr_carriers as something that its operator switches on and off."""
+    return GatewayEntry(f"#{name}", "", enabled)
+
+
+def rules_from(value: bytes) -> list[Rule]:
+    """The rules of one group and prefix as they stand in the book."""
+    return [Rule(*each) for each in orjson.loads(value)]
+
+
+def take_names(worker: WorkerContext, groups: Groups) -> None:
+    """Let a worker answer to the names by which gateways know us."""
+    members = (entry for group in groups.values() for entry in group.members)
+    worker.identity.add_names({each.our_name.encode() for each in members if each.our_name})
+    worker.registrar.rules.domains.add_hosts([host for host, _ in worker.identity.names])
+
+
+def switch(source: GatewaySource, table: GatewayTable, known: Destinations | None) -> None:
+    """Let those gateways and carriers get nothing that their operator has switched off."""
+    for entry in (*entries(source.groups), *source.carriers):
+        row = table.find(entry.name.encode())
+        if row >= 0:
+            table.put(row, DISABLED, not is_wanted(entry, known))
+
+
+def is_wanted(entry: GatewayEntry, known: Destinations | None) -> bool:
+    """Whether an operator wants a gateway to be used: by a command, or where it is described.
+
+    A command holds until the description says something else than it said at the time.
+    """
+    found = None if known is None else known.look(WANTED, entry.name.encode())
+    if found is None or len(found.payload) != 2 or found.payload[1] != entry.enabled:
+        return entry.enabled
+    return found.payload[0] != 0
+
+
+def overtaken(
+    source: GatewaySource, known: Destinations, before: set[Fact], now_ms: int
+) -> set[Fact]:
+    """The commands that a description has overtaken; those `before` do not come back with it.
+
+    They are not forgotten earlier, for other nodes may still have the old description.
+    """
+    commands = {each.about[-1]: each for each in known.all(WANTED) if len(each.payload) == 2}
+    found = set()
+    for entry in (*entries(source.groups), *source.carriers) if commands else ():
+        command = commands.get(entry.name.encode())
+        if command is not None and command.payload[1] != entry.enabled:
+            found.add(command)
+        elif command in before:
+            known.forget(WANTED, entry.name.encode(), now_ms)
+    return found
+
+
+def want(entry: GatewayEntry, enabled: bool, known: Destinations, now_ms: int) -> None:
+    """Remember what an operator wants, on all nodes."""
+    if enabled == entry.enabled:
+        known.forget(WANTED, entry.name.encode(), now_ms)
+    else:
+        known.tell(WANTED, entry.name.encode(), bytes((enabled, entry.enabled)), now_ms)

@@ -1,0 +1,88 @@
+"""What is cached of the database's answers about users, as those find it who have it forgotten."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+import orjson
+
+from proxy.features.auth.result_cache import ABSENT, AnswerCache
+from proxy.features.auth.user_queries import subscriber_key
+from proxy.registrar.domains import plain_domain
+from proxy.shm.in_parts import in_parts
+from workers.runtime.child import Child
+from workers.runtime.internal_messages import CLUSTERER, InternalMessage, send_internal
+from workers.settings.sections import Config
+from workers.system.clocks import wall_ms
+from workers.tables.users import AccessTables, answers_of
+
+SCAN_BATCH: Final = 500
+# How long a peer denies a removed user without asking its own copy of the table `subscriber`.
+# Replication can hold a deletion back for a minute (workers/storage/provisioning.py).
+REMOVAL_HOLD_S: Final = 90
+
+
+class CacheDrop(NamedTuple):
+    """A request to other nodes to drop the cached credentials of a user, or of all users ("")."""
+
+    user: str
+    realm: str
+    is_removed: bool  # the user was deleted, not merely changed
+    issued_ms: int
+
+
+def kept_under(config: Config, user: str, realm: str) -> list[bytes]:
+    """Whatever is cached of a user: in a realm for several domains, in each of them."""
+    realm = plain_domain(realm.encode()).decode()
+    realms = dict.fromkeys([realm, config.auth.realm or realm])
+    if not config.auth.use_domain:  # the same row authenticates the user in every domain
+        realms |= dict.fromkeys(config.node.domains)
+    domains = dict.fromkeys([*realms, *config.node.domains])
+    return [
+        subscriber_key(user.encode(), each.encode(), domain.encode(), full_name.encode())
+        for each in realms
+        for domain in domains
+        for full_name in ("", f"{user}@{domain}")
+    ]
+
+
+def cache_of(child: Child, tables: AccessTables) -> AnswerCache:
+    """The cache that all workers share."""
+    return answers_of(child.config.auth, tables)
+
+
+def forget_all(child: Child, answers: AnswerCache) -> None:
+    """Forget what is cached of everybody: the next request asks the database."""
+    for rows in in_parts(answers.table.scan, SCAN_BATCH):
+        for key, _ in rows:
+            answers.forget(key)
+        child.beat()
+
+
+def drop_on_peers(child: Child, user: str, realm: str, is_removed: bool) -> bool:
+    """Have all other nodes drop cached credentials; return False if the clusterer is overloaded."""
+    if child.clusterer is None:
+        return True
+    body = orjson.dumps(tuple(CacheDrop(user, realm, is_removed, wall_ms())))
+    return send_internal(child, CLUSTERER, InternalMessage.AUTH_DROP, body)
+
+
+def apply_drop(child: Child, drop: CacheDrop) -> None:
+    """Apply another node's `CacheDrop` to this node's cache."""
+    tables, config = child.tables.access, child.config
+    if tables is None:
+        return
+    cache = cache_of(child, tables)
+    if not drop.user:
+        forget_all(child, cache)
+        return
+    for key in kept_under(config, drop.user, drop.realm):
+        cache.forget(key)
+    if drop.is_removed and "subscriber" in config.cluster.provisioned:
+        # This node's database has the row until the deletion is replicated, which clears these
+        # entries again. Without them the user could register here in the meantime.
+        domain = plain_domain(drop.realm.encode())
+        user, realm = drop.user.encode(), config.auth.realm.encode() or domain
+        for full_name in (b"", user + b"@" + domain):
+            key = subscriber_key(user, realm, domain, full_name)
+            cache.keep(key, ABSENT, b"", drop.issued_ms // 1_000 + REMOVAL_HOLD_S)

@@ -1,0 +1,1 @@
+"""Thin wrappers around Linux and the interpreter: sockets, clocks, memory, scheduling."""

@@ -1,0 +1,106 @@
+"""The listening sockets of streams: one for each address, bound by the supervisor, read by all."""
+
+from __future__ import annotations
+
+import socket
+from dataclasses import dataclass
+from typing import Final
+
+from proxy.constants import STREAM_LISTENERS, TCP, TRANSPORTS, UDP
+from proxy.errors import SocketError
+from proxy.sip.address import Address, address_by, address_of
+from workers.settings.sections import Config
+from workers.settings.value_types import Endpoint
+from workers.system.kernel_sockets import IPV6_FREEBIND, socket_for, why_refused
+
+BACKLOG: Final = 4_096
+KEEP_IDLE_S: Final = 120  # then the kernel asks whether the other side is still there
+KEEP_INTERVAL_S: Final = 30
+KEEP_COUNT: Final = 4
+SILENT_S: Final = 1  # a caller who says nothing waits so long in the kernel
+GIVE_UP_MS: Final = 30_000  # for what was sent and not acknowledged
+
+
+@dataclass(frozen=True, slots=True)
+class StreamListener:
+    """An address to listen on by a transport; `number` is the same in every process."""
+
+    number: int
+    transport: int
+    endpoint: Endpoint
+    sock: socket.socket
+
+    @property
+    def fd(self) -> int:
+        """Its descriptor."""
+        return self.sock.fileno()
+
+    @property
+    def address(self) -> Address:
+        """Where it listens."""
+        return self._address_at(self.endpoint)
+
+    @property
+    def advertised(self) -> Address:
+        """What others call it by."""
+        return self._address_at(self.endpoint.advertised or self.endpoint)
+
+    def _address_at(self, endpoint: Endpoint) -> Address:
+        return address_by(address_of(endpoint.host.encode(), endpoint.port), self.transport)
+
+    def prepare(self, sock: socket.socket) -> None:
+        """A socket of ours calls from here."""
+        _set_options(sock)
+        if ":" in self.endpoint.host:
+            sock.setsockopt(socket.IPPROTO_IPV6, IPV6_FREEBIND, 1)
+        sock.setsockopt(socket.IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, 1)
+        sock.bind((self.endpoint.host, 0))
+
+
+IP_BIND_ADDRESS_NO_PORT: Final = 24  # linux/in.h
+
+
+def endpoints_of(config: Config) -> list[tuple[int, Endpoint]]:
+    """Transports and addresses, in the order of their numbers."""
+    known = config.listen.by_transport
+    return [
+        (transport, endpoint)
+        for transport, name in enumerate(TRANSPORTS)
+        for endpoint in (known[name.decode()] if transport != UDP else ())
+    ]
+
+
+def open_listeners(config: Config) -> list[StreamListener]:
+    """Listen on every address; SocketError says which one cannot be had."""
+    return [
+        StreamListener(
+            STREAM_LISTENERS + index, transport, endpoint, open_socket(transport, endpoint)
+        )
+        for index, (transport, endpoint) in enumerate(endpoints_of(config))
+    ]
+
+
+def open_socket(transport: int, endpoint: Endpoint) -> socket.socket:
+    """Listen on an address; SocketError says why that cannot be."""
+    made = socket_for(endpoint, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    try:
+        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        _set_options(made)  # whoever is let in has them too
+        if transport != TCP:  # the caller speaks first: let in who has, and the others after that
+            made.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, SILENT_S)
+        made.bind((endpoint.host, endpoint.port))
+        made.listen(BACKLOG)
+    except OSError as error:
+        made.close()
+        name = TRANSPORTS[transport].decode()
+        raise SocketError(why_refused(f"{name} {endpoint}", error)) from None
+    return made
+
+
+def _set_options(sock: socket.socket) -> None:
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEP_IDLE_S)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEP_INTERVAL_S)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEP_COUNT)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, GIVE_UP_MS)
