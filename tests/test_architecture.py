@@ -24,10 +24,36 @@ LAYERS = (
     ("proxy.shm", "proxy.transaction"),
     ("proxy.registrar", "proxy.dialog", "proxy.streams", "proxy.cluster", "proxy.storage"),
     ("proxy.gateways", "proxy.script_tables", "proxy.subscriptions", "proxy.tracing"),
+    ("proxy.core",),
+    ("proxy.features",),
+    ("proxy.api",),
     ("proxy.routing",),
     ("workers",),
 )
 RANK = {package: rank for rank, layer in enumerate(LAYERS) for package in layer}
+
+# A feature may import only the features before it.
+FEATURES = (
+    "policy_tools",
+    "lookups",
+    "auth",
+    "topology_hiding",
+    "path",
+    "home_nodes",
+    "toll_fraud",
+    "dialog_tracking",
+    "stored_requests",
+    "push",
+    "sql_location",
+    "blf",
+    "media",
+    "gateways",
+    "uac",
+    "redirect",
+    "pickup",
+    "b2bua",
+)
+LARGEST_IMPORT_CYCLE = 8  # modules, counting imports that are only for type annotations
 
 # fmt: off
 # What must stay outside proxy/: a decision is a function of what it is given.
@@ -53,6 +79,9 @@ PACKET_PATH = (
 NOT_IN_THE_SUPERVISOR = (
     "MySQLdb",
     "proxy.registrar",
+    "proxy.api",
+    "proxy.core",
+    "proxy.features",
     "proxy.routing",
     "proxy.transaction",
     "sqlalchemy",
@@ -230,6 +259,7 @@ PROCESSES = (
     "clusterer",
     "control",
     "lookups",
+    "notifier",
     "storage",
     "streams",
     "supervisor",
@@ -288,20 +318,35 @@ def test_no_modules_import_each_other():
     assert circles({"a": {"b"}, "b": {"c"}, "c": {"b"}}) == [{"b", "c"}]
 
 
-def test_what_a_folder_of_routing_needs_does_not_need_the_folder():
-    """What decides about a request stands on the rest: nothing below looks up to it."""
-    graph = import_graph()
-    for folder in ("auth", "policy", "storage"):
-        inside = {each for each in graph if each.startswith(f"proxy.routing.{folder}.")}
-        inside.discard("proxy.features.auth.address_groups")  # which needs nothing of routing
-        assert inside
-        below, open_ends = set(), list(inside)
-        while open_ends:
-            new = graph[open_ends.pop()] - below - inside
-            below |= new
-            open_ends += new
-        upwards = {each: graph[each] & inside for each in below if graph[each] & inside}
-        assert not upwards, f"{upwards} runs back into {folder}"
+def test_import_cycles_are_small_even_with_type_imports():
+    cycles = circles(import_graph(types=True))
+    assert [sorted(cycle) for cycle in cycles if len(cycle) > LARGEST_IMPORT_CYCLE] == []
+
+
+def test_the_core_imports_no_feature():
+    graph = import_graph(types=True)
+    core = [module for module in graph if module.startswith("proxy.core.")]
+    assert "proxy.core.fork" in core
+    above = ("proxy.features", "proxy.api", "proxy.routing")
+    assert [(one, each) for one in core for each in graph[one] if each.startswith(above)] == []
+
+
+def test_features_import_each_other_in_one_order():
+    packages = {path.parent.name for path in ROOT.glob("proxy/features/*/__init__.py")}
+    assert packages == set(FEATURES), "add a new feature to FEATURES, after those that it imports"
+    for importer, imported in import_graph(types=True).items():
+        if not importer.startswith("proxy.features."):
+            continue
+        allowed = FEATURES[: FEATURES.index(importer.split(".")[2]) + 1]
+        for each in imported:
+            if each.startswith("proxy.features."):
+                assert each.split(".")[2] in allowed, f"{importer} must not import {each}"
+
+
+def test_released_import_paths_only_re_export():
+    for path in ROOT.glob("proxy/routing/**/*.py"):
+        statements = ast.parse(path.read_text(encoding="utf-8")).body
+        assert {type(each) for each in statements} <= {ast.Expr, ast.ImportFrom, ast.Assign}, path
 
 
 def test_no_process_imports_another():
@@ -378,7 +423,8 @@ def test_the_rules_catch_what_they_should(tmp_path):
     """A rule that never fires would look just like a clean tree."""
     sample = tmp_path / "sample.pyx"
     sample.write_text(
-        "cimport cython\nfrom proxy.core.proxy_core cimport (\n    ProxyCore,\n)\n    import os, re\n"
+        "cimport cython\nfrom proxy.core.proxy_core cimport (\n    ProxyCore,\n)\n"
+        "    import os, re\n"
     )
     assert imports(sample) == [
         "proxy.core.proxy_core",

@@ -166,12 +166,14 @@ def test_the_rules_that_the_code_refers_to_exist():
 
 def policy_api() -> Iterator[str]:
     """What a policy may use of a server and a request: the public members of their classes."""
-    routing = ROOT / "proxy" / "routing"
-    for node in ast.parse((routing / "policy" / "request.py").read_text()).body:
-        if isinstance(node, ast.ClassDef) and node.name == "Request":
-            yield from public_members(node.body)
-    server = (routing / "server.py").read_text().partition("    # -- the policy at work")[0]
-    yield from public_members(ast.parse(server).body[-1].body)
+    for module, name in (
+        ("proxy/api/request.py", "Request"),
+        ("proxy/api/server.py", "Server"),
+        ("proxy/core/proxy_request.py", "ProxyRequest"),
+    ):
+        body = ast.parse((ROOT / module).read_text()).body
+        (found,) = (node for node in body if getattr(node, "name", "") == name)
+        yield from public_members(found.body)
 
 
 def public_members(body: list[ast.stmt]) -> Iterator[str]:
@@ -181,7 +183,7 @@ def public_members(body: list[ast.stmt]) -> Iterator[str]:
             yield member.name
 
 
-@pytest.mark.parametrize("name", sorted(set(policy_api()) - {"serve"}))
+@pytest.mark.parametrize("name", sorted(set(policy_api())))
 def test_the_whole_policy_api_is_documented(name):
     assert re.search(rf"^- (?:`[^`]+`, )*`{name}(?:\([^`]*\))?`[,:] ", POLICY, re.MULTILINE)
 

@@ -12,11 +12,12 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, Final
 
+from proxy.api.server import Task
 from proxy.core.context import WorkerContext
 from proxy.core.pending import Pending
-from proxy.core.runner import Server
 from proxy.features.auth.user_lookup import Ask, Inquiry
 from proxy.features.auth.user_queries import SUBSCRIBER, Field, Rows, SubscriberQuestion
+from proxy.features.policy_tools.toolbox import Toolbox
 from proxy.limits.bounds import FETCH_SECONDS, PASSWORD_BYTES
 from proxy.sip.digest import ha1s_of
 from proxy.sip.grammar import as_bytes
@@ -44,14 +45,14 @@ class PolicyPasswords:
 
     def ask(self, kind: bytes, fields: list[Field], pending: Pending) -> None:
         """As UserLookup wants it."""
-        find: FindPassword | None = self._worker.toolbox.find_password
+        find: FindPassword | None = self._worker.features[Toolbox].find_password
         if find is None or kind != SUBSCRIBER or not isinstance(pending, Inquiry):
             self._ask_storage(kind, fields, pending)
         elif self._worker.pendings.begin(pending, FETCH_SECONDS, self._worker.now):
             Search(self._worker, find, pending).begin()
 
 
-class Search(Server):
+class Search(Task):
     """One run of `find_password`."""
 
     def __init__(self, worker: WorkerContext, find: FindPassword, inquiry: Inquiry) -> None:

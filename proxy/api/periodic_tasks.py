@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 
+from proxy.api.server import Task, Work
 from proxy.core.context import WorkerContext
-from proxy.core.runner import Server, Work
 from proxy.limits.counters import TIMED_RUNS
 from proxy.shm.timed_runs import TimedRuns
 
@@ -48,7 +48,7 @@ class TimedWork:
                 Run(self._worker, work, partial(self._runs.end, name)).start(work)
 
 
-class Run(Server):
+class Run(Task):
     """One run of such work, which may wait as a request's policy does."""
 
     def __init__(self, worker: WorkerContext, work: Work, over: Callable[[], None]) -> None:

@@ -1,9 +1,9 @@
 cimport cython
+from proxy.core.hooks cimport Feature
 from proxy.constants cimport reason_phrase
-from proxy.registrar.domains cimport Domains
 from proxy.registrar.lookup cimport Target, target_for
 from proxy.registrar.save cimport RegisterResult
-from proxy.features.auth.authentication cimport User
+from proxy.core.user cimport User
 from proxy.features.auth.fast_digest cimport usual_user
 from proxy.api.slots cimport known
 from proxy.core.context cimport WorkerContext
@@ -12,60 +12,38 @@ from proxy.core.header_changes cimport HeaderChanges
 from proxy.core.pending cimport Pending
 from proxy.core.privacy cimport caller_of, is_nobody, realm_shown
 from proxy.core.relay cimport Relay
-from proxy.core.runner cimport Server
+from proxy.core.proxy_request cimport ProxyRequest
+from proxy.features.auth.authentication cimport Authentication
+from proxy.features.auth.sender cimport needs_authentication
+from proxy.features.dialog_tracking.profiles cimport track_call, add_to_profile, remove_from_profile
 from proxy.core.request cimport Outcome, ServerRequest
 from proxy.features.dialog_tracking.call_tracker cimport CallTracker
 from proxy.sip.address cimport Address
-from proxy.sip.grammar cimport cut, holds
 from proxy.sip.headers cimport NameAddr
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, parse_uri, uri_with
 
 cdef list FORGOTTEN
-cdef bytes LIMIT, NO_PHONE, OVERLOAD, PIPE, REQUEST
+cdef bytes PIPE, REQUEST
 cdef int FROM, P_ASSERTED_IDENTITY, P_PREFERRED_IDENTITY, REMOTE_PARTY_ID, TO
 cdef int REGISTRAR_ACCEPTED_REGS, REGISTRAR_REJECTED_REGS
 
-@cython.locals(target=Target)
-cdef check_targets(WorkerContext worker, list targets)
-
 @cython.final
-cdef class Request(ServerRequest):
-    @cython.locals(worker=WorkerContext, called=Uri)
-    cpdef list lookup(self, object uri=*)
-    cdef Uri _parsed_uri(self)
-    @cython.locals(worker=WorkerContext, domains=Domains, host=bytes, home=bytes, caller=Uri,
-                   end=Py_ssize_t)
-    cdef bint _is_from_colleague(self) except *
-    @cython.locals(calls=CallTracker, relay=Relay)
+cdef class Request(ProxyRequest):
     cpdef bint create_dialog(self, str flags=*, int timeout=*, object tag=*) except *
-    @cython.locals(dialog=Dialog)
     cpdef bint join_profile(self, object name, object value=*, object limit=*) except *
-    @cython.locals(dialog=Dialog)
     cpdef bint leave_profile(self, object name, object value=*) except *
     @cython.locals(calls=CallTracker)
     cpdef bint fix_route(self) except *
-    cpdef record_route(self)
-    @cython.locals(lines=HeaderChanges)
-    cpdef add_header(self, object name, object value, Target target=*)
     cpdef int remove_header(self, object name) except -1
     cpdef replace_header(self, object name, object value)
     cpdef change_uri(self, object user=*, object host=*, object port=*)
     cpdef change_from(self, object display=*, object uri=*, object user=*, object host=*)
     cpdef change_to(self, object display=*, object uri=*, object user=*, object host=*)
-    @cython.locals(phrase=bytes)
-    cpdef reply(self, int status, object reason=*, object headers=*, object body=*)
-    @cython.locals(worker=WorkerContext, local=Address, result=RegisterResult, accepted=bint)
+    @cython.locals(worker=WorkerContext, local=Address, result=RegisterResult, accepted=bint,
+                   feature=Feature)
     cpdef save(self)
-    cpdef drop(self)
-    cpdef Outcome relay(self, list targets=*, object timeout=*, object silence=*, bint ring_on=*)
-    @cython.locals(calls=CallTracker)
-    cdef Dialog _dialog(self)
     cpdef _rename(self, int header, object display, object uri, object user, object host)
-
-@cython.locals(made=Request)
-cpdef Request request_from(WorkerContext worker, Message message, Address source, int listener)
-
 
 @cython.final
 cdef class Authorizing:
@@ -73,7 +51,6 @@ cdef class Authorizing:
     cdef bytes realm
     cdef object www
     cdef bint own
-
 
 @cython.locals(made=Authorizing)
 cdef Authorizing authorizing(Request request, bytes realm, object www, bint own)

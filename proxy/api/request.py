@@ -11,48 +11,48 @@ again or answer itself; if it does neither, the best response goes upstream.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Generator
-from functools import partial
 from typing import Any
 
 import cython
 
-from proxy.constants import TRANSPORTS, reason_phrase
-from proxy.core.context import WorkerContext
-from proxy.core.header_changes import HeaderChanges, change_body, check_value
+from proxy.api.server import Server
+from proxy.constants import TRANSPORTS
+from proxy.core.header_changes import change_body, check_value
 from proxy.core.policy_usage import FORGOTTEN, Asked, taking_text
-from proxy.core.privacy import IDENTITY, caller_of, is_nobody, realm_shown
-from proxy.core.request import Outcome, ServerRequest
-from proxy.core.runner import Server, Text
+from proxy.core.privacy import IDENTITY, is_nobody
+from proxy.core.proxy_request import ProxyRequest, call_from
+from proxy.core.request import Outcome
+from proxy.core.runner import Text
+from proxy.core.user import User
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.hidden import BETWEEN, NAMED, USERS, Hidden
 from proxy.dialog.layout import MEDIA
-from proxy.dialog.refusers import LIMIT, NO_PHONE, OVERLOAD, PIPE, REQUEST
-from proxy.dialog.rules import flag_bits
+from proxy.dialog.refusers import PIPE, REQUEST
 from proxy.dialog.validation import Validity
 from proxy.errors import BadMessage
-from proxy.features.auth.address_groups import AddressRow
-from proxy.features.auth.authentication import User, authorize
-from proxy.features.auth.user_lookup import behind_alias
+from proxy.features.auth.address_groups import AddressGroups, AddressRow, source_group
+from proxy.features.auth.authentication import Authentication
+from proxy.features.auth.sender import authenticate, needs_authentication
+from proxy.features.auth.user_lookup import UserLookup, behind_alias
 from proxy.features.b2bua.parking import fetch, go_on_with, park
 from proxy.features.b2bua.refer_handler import accept
 from proxy.features.b2bua.remote_party import OtherSide
-from proxy.features.blf.subscribe import is_colleague, watch
+from proxy.features.blf.subscribe import watch
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.gateways.failover import TRY_NEXT, Tried, find_routes, relay_to
-from proxy.features.home_nodes.forwarding import ways_to
+from proxy.features.dialog_tracking.profiles import add_to_profile, remove_from_profile, track_call
+from proxy.features.gateways.failover import TRY_NEXT, Tried, find_routes, relay_to, sending_gateway
 from proxy.features.media.anchor_options import Networks, anchor
 from proxy.features.media.quality_reports import take_report
 from proxy.features.path.edge_proxy import add_path
 from proxy.features.pickup.call_pickup import pick_up
 from proxy.features.policy_tools.auto_answer import remove_auto_answer
-from proxy.features.redirect.call_forwarding import follow, name_caller
+from proxy.features.redirect.call_forwarding import follow
 from proxy.features.topology_hiding.b2bua_tags import PREFIX
 from proxy.features.topology_hiding.external_headers import CALL_ID_PREFIX, IS_WORD
 from proxy.features.topology_hiding.session_timers import check_interval
 from proxy.gateways.gateway import Gateway
 from proxy.gateways.routes import Routes
 from proxy.limits.counters import REGISTRAR_ACCEPTED_REGS, REGISTRAR_REJECTED_REGS
-from proxy.registrar.lookup import Target
 from proxy.registrar.registration import is_behind_nat
 from proxy.sip.address import Address
 from proxy.sip.description import Description, read_description
@@ -72,7 +72,6 @@ from proxy.sip.uri import Uri, parse_uri, uri_with
 if cython.compiled:
     from proxy.api.slots import put_method  # which makes attributes quick as well
 else:
-    from proxy.sip.grammar import cut, holds
 
     def put_method(owner: type, name: str, method: object) -> None:
         """Give a class another method."""
@@ -100,101 +99,10 @@ for owner, name in (
     put_method(owner, name, taking_text(getattr(owner, name)))
 
 
-def check_targets(worker: WorkerContext, targets: list[Target]) -> None:
-    """TypeError for what is no target, ValueError for one that no listener of ours can send."""
-    for target in targets:
-        if not isinstance(target, Target):
-            raise TypeError(f"relay takes what lookup() or target_for() made, not {target!r}")
-        if target.socket and not target.methods and target.socket not in worker.identity.sockets:
-            names = b", ".join(sorted(worker.identity.sockets)).decode()
-            raise ValueError(f"{target.socket!r} is none of the listeners: {names}")
-
-
-class Request(ServerRequest):
+class Request(ProxyRequest, Server):
     """One new request, as a policy sees it."""
 
     # -- what a policy asks -------------------------------------------------------------------
-
-    @property
-    def uri(self) -> Uri:
-        """The Request-URI, parsed."""
-        return self._parsed_uri()
-
-    def _parsed_uri(self) -> Uri:
-        """As `uri`, which compiled is an attribute that has to be looked up by its name."""
-        if self._uri is None:
-            self._uri = parse_uri(self.relaying.request_uri)
-        return self._uri
-
-    @property
-    def is_for_us(self) -> bool:
-        """Whether the Request-URI names one of our domains or listeners, or emergency services."""
-        identity = self.worker.identity
-        text = self.relaying.request_uri
-        plain = not holds(text, b"@")  # as in keep-alives, which all name the same few
-        if plain and self._uri is None:
-            self._uri = identity.known(text)
-            if self._uri is not None:
-                return True
-        uri = self._parsed_uri()
-        if identity.is_ours(uri):
-            if plain:
-                identity.remember(uri)
-            return True
-        return not uri.is_sip and self.is_emergency
-
-    @property
-    def is_emergency(self) -> bool:
-        """Whether this belongs to an emergency call, by `[routing] emergency`."""
-        return self.worker.emergency.has(self.message)
-
-    @property
-    def is_from_us(self) -> bool:
-        """Whether the caller claims to be at one of our domains, whatever port it adds.
-
-        By its From, or if that withholds its number by P-Preferred-Identity or its credentials.
-        """
-        if self.forwarder is not None:
-            return True
-        identity = self.worker.identity
-        uri = parse_uri(self.message.from_uri)
-        if identity.names_us(uri):
-            return True
-        if not is_nobody(uri):
-            return False
-        caller = caller_of(self.message)
-        if caller is not None:
-            return identity.names_us(caller)
-        auth = self.worker.authentication
-        realm = realm_shown(self.message)
-        return len(realm) > 0 and (
-            identity.serves(realm) or (auth is not None and auth.rules.realm == realm)
-        )
-
-    @property
-    def is_from_colleague(self) -> bool:
-        """Whether the caller claims to be a user of the domain that is called."""
-        return self._is_from_colleague()
-
-    def _is_from_colleague(self) -> bool:
-        """As `is_from_colleague`; nearly always From and Request-URI spell the domain alike."""
-        domains, host = self.worker.registrar.rules.domains, self._parsed_uri().host
-        home = domains.home_of(host)
-        if self.forwarder is not None:
-            return home is not None and home == self.forwarder.domain
-        if home is None:
-            return False
-        data, start, end = self.message.data, self.message.from_at[2], self.message.from_at[3]
-        is_alike = cut(data, end - len(host) - 1, end) == b"@" + host
-        # In another scheme the same letters name no domain: nobody would ask for a password.
-        if (
-            is_alike
-            and cut(data, start, start + 4) == b"sip:"
-            and self.worker.identity.serves(host)
-        ):
-            return True
-        caller = caller_of(self.message)
-        return caller is not None and is_colleague(self.worker, caller, home)
 
     @property
     def is_anonymous(self) -> bool:
@@ -228,16 +136,6 @@ class Request(ServerRequest):
         return len(phones) > 0 and not self.is_registered
 
     @property
-    def has_route(self) -> bool:
-        """Whether Route values are left after our own have been taken off."""
-        return len(self.relaying.routes()) > 0
-
-    @property
-    def came_by_our_route(self) -> bool:
-        """Whether the Route was one of ours, with the cookie of this dialog."""
-        return self.own_route
-
-    @property
     def behind_nat(self) -> bool:
         """Whether the sender believes itself elsewhere than its datagrams come from."""
         contacts = parse_contacts(self.message.headers(CONTACT))
@@ -253,9 +151,7 @@ class Request(ServerRequest):
     @property
     def must_authenticate(self) -> bool:
         """Whether [auth] wants the sender to show who it is: our users, and who registers."""
-        if self.worker.authentication is None:
-            return False
-        return self.method == "REGISTER" or self.is_from_us
+        return needs_authentication(self)
 
     @property
     def transport(self) -> str:
@@ -272,24 +168,17 @@ class Request(ServerRequest):
         if self.forwarder is not None:
             return None
         host, port, way = self.source.host.decode(), self.source.port, self.transport
-        return self.worker.addresses.check(group, host, port, way, as_text(pattern))
+        return self.worker.features[AddressGroups].check(group, host, port, way, as_text(pattern))
 
     @property
     def source_group(self) -> int:
         """The group of `address` that the source is in, by the longest prefix; -1: in none."""
-        if self.forwarder is not None:
-            return -1
-        return self.worker.addresses.group_of(self.source.host.decode(), self.source.port)
+        return source_group(self)
 
     @property
     def gateway(self) -> Gateway | None:
         """The gateway that sent this, by its address; None when it is no member of any set."""
-        gateways = self.worker.gateways
-        if gateways is None or self.forwarder is not None:
-            return None
-        listener: Address = self.worker.identity.listeners[self.listener]
-        found: Gateway | None = gateways.sources.find(self.source, listener.hostport)
-        return found
+        return sending_gateway(self)
 
     @property
     def values(self) -> dict[Any, Any]:
@@ -298,35 +187,9 @@ class Request(ServerRequest):
             self._values = {}
         return self._values
 
-    def lookup(self, uri: Text | None = None) -> list[Target]:
-        """The registered contacts of the Request-URI, or `uri`, that take this method, by q.
-
-        An emergency call, by whatever name, rings whoever has registered as an emergency number.
-        """
-        worker = self.worker
-        uri = None if uri is None else as_bytes(uri)
-        called = self._parsed_uri() if uri is None else parse_uri(uri)
-        found = worker.registrar.phones_of(called, self.method, worker.wall)
-        if not found and uri is None and self.is_emergency:
-            for number in worker.emergency.addresses(worker.identity.host):
-                found += self.lookup(number)
-        if not found:
-            self.refuser = NO_PHONE
-        return ways_to(worker, self, uri or self.relaying.request_uri, found)
-
-    @property
-    def dialog(self) -> Dialog | None:
-        """The tracked dialog that this request belongs to, or sets up; None if there is none."""
-        return self._dialog()
-
-    def _dialog(self) -> Dialog | None:
-        """As `dialog`, which compiled is an attribute that has to be looked up by its name."""
-        calls: CallTracker | None = self.worker.calls
-        return None if calls is None else calls.dialog_of(self.relaying)
-
     def validate_dialog(self) -> Validity:
         """Whether CSeq, Request-URI and Route are what the sender may send in its dialog."""
-        calls = self.worker.calls
+        calls = self.worker.features.get(CallTracker)
         return Validity.NO_DIALOG if calls is None else calls.validity(self.relaying)
 
     def pipe(self, name: Text, limit: int | None = None, algorithm: str | None = None) -> bool:
@@ -341,10 +204,6 @@ class Request(ServerRequest):
         return False
 
     # -- what a policy does -------------------------------------------------------------------
-
-    def record_route(self) -> None:
-        """Stay in the path of the dialog's later requests (§16.6 step 4)."""
-        self.relaying.record_route = True
 
     def hide(
         self, call_id: Text | bool = False, user: bool = False, did_in_user: bool = False
@@ -380,25 +239,7 @@ class Request(ServerRequest):
         `timeout` is how long they may last, in seconds, instead of `[dialog] default_timeout`, and
         `tag` says which node acts for them, instead of `[dialog] sharing_tag`.
         """
-        if self.method != "INVITE" or self.in_dialog:
-            raise ValueError("only an INVITE outside a dialog sets one up")
-        calls, relay = self._calls(), self.relaying
-        cluster = calls.tracker.store.cluster
-        tag = as_bytes(tag)
-        if tag and cluster is not None and not cluster.has_tag(tag):
-            raise ValueError(f"[cluster] tags has no {as_text(tag)}")
-        self.record_route()
-        if not calls.begin(relay, flag_bits(flags), timeout, tag):
-            self.refuser = OVERLOAD
-            return False
-        if relay.dialog is not None:
-            relay.dialog.cancelled = self.cancelled
-            context = self.context  # of a relay that has failed; no other may follow
-            if context is not None and context.final_status:
-                calls.refused(relay, context.final_status)
-            elif context is not None and not context.open:
-                context.calls = calls
-        return True
+        return track_call(self, flags, timeout, tag)
 
     def anchor_media(
         self,
@@ -424,24 +265,11 @@ class Request(ServerRequest):
         Asking and entering are one step for all workers. Without a dialog yet, it makes one.
         Emergency calls have no limit.
         """
-        if limit is not None and self.is_emergency:
-            limit = None
-        dialog = self._dialog()
-        if dialog is None:
-            if not self.create_dialog():
-                return False
-            dialog = self._dialog()
-        if dialog is not None and (limit is None or limit > 0):
-            joined: bool = dialog.join(as_bytes(name), as_bytes(value), limit or 0)
-            if joined:
-                return True
-        self.refuser = LIMIT + as_bytes(name)
-        return False
+        return add_to_profile(self, name, value, limit)
 
     def leave_profile(self, name: Text, value: Text = "") -> bool:
         """Take the dialog out of a profile before it ends."""
-        dialog = self._dialog()
-        return dialog is not None and dialog.leave(as_bytes(name), as_bytes(value))
+        return remove_from_profile(self, name, value)
 
     def watch(self, strangers: bool = False) -> Awaitable[bool]:
         """Answer a SUBSCRIBE to the calls of one of our users; False: it is something else.
@@ -530,6 +358,7 @@ class Request(ServerRequest):
         if accepted.user is not None:
             call.relaying.referred_uri = accepted.invite.request_uri
         await accepted.bring(self, call)
+        assert isinstance(call, Request)
         return call
 
     def take_report(self) -> bool:
@@ -538,18 +367,9 @@ class Request(ServerRequest):
 
     def fix_route(self) -> bool:
         """Give the request the Request-URI and Route that its dialog has stored."""
-        calls = self.worker.calls
+        calls = self.worker.features.get(CallTracker)
         self._uri = None
         return calls is not None and calls.repair_route(self.relaying)
-
-    def add_header(self, name: Text, value: Text, target: Target | None = None) -> None:
-        """Add a header line to what will be relayed, or only to what `target` gets."""
-        if target is None:
-            self.relaying.amended().add(as_bytes(name), as_bytes(value))
-            return
-        lines = HeaderChanges(self.message)
-        lines.add(as_bytes(name), as_bytes(value))
-        target.headers += lines.insert()
 
     def remove_identity(self) -> int:
         """Take away what identity headers say of who calls; only of trusted sources it counts."""
@@ -604,27 +424,6 @@ class Request(ServerRequest):
         """The same in the To."""
         self._rename(TO, display, uri, user, host)
 
-    def reply(self, status: int, reason: Text = "", headers: Text = b"", body: Text = b"") -> None:
-        """Answer the request; `headers` are whole lines, CRLF included."""
-        if not 100 <= status <= 699:
-            raise ValueError(f"a status is 100 to 699, not {status}")
-        if isinstance(reason, bytes):
-            reason = as_text(reason)
-        if isinstance(headers, str):
-            headers = as_bytes(headers)
-        if reason and not reason.isprintable():
-            raise ValueError("a reason holds no line ends and no control characters")
-        if headers and (not headers.endswith(b"\r\n") or b"\0" in headers):
-            raise ValueError("headers are whole lines, CRLF included")
-        phrase = reason.encode() if reason else reason_phrase(status)
-        if status >= 200 and (self.unconfirmed or FORGOTTEN):
-            raise self.forgotten()
-        forwarded = self.forwarder is not None and self.been is not None
-        if status >= 300 and forwarded:  # which is not for the caller to hear
-            self.unplaced = status
-            return
-        self.answer(status, phrase, headers, body if isinstance(body, bytes) else as_bytes(body))
-
     def authorize(
         self, realm: Text | None = None, www: bool | None = None, own: bool = True
     ) -> Awaitable[User | None]:
@@ -635,31 +434,9 @@ class Request(ServerRequest):
         self.unconfirmed = True
         return authorizing(self, None if realm is None else as_bytes(realm), www, own)
 
-    async def _authorize(self, realm: bytes | None, www: bool | None, own: bool) -> User | None:
-        """As `authorize`, for whom the short way does not know."""
-        auth = self.worker.authentication
-        if auth is None:
-            raise RuntimeError("authorize() needs [auth] enabled = true")
-        if self.forwarder is not None:
-            return self.forwarder
-        as_registrar = self.method == "REGISTER" if www is None else www
-        user = await authorize(self, auth, realm, as_registrar, own)
-        if user is not None and self.relaying.invite:
-            self._keep_account(user.aor)
-        elif user is not None and self.method in ("REFER", "MESSAGE"):
-            self.relaying.account = user.aor
-        return user
-
-    def _keep_account(self, account: bytes) -> None:
-        """Whose call it is stays known with the call."""
-        self.relaying.account = account
-        dialog = self.relaying.dialog
-        if dialog is not None and not self.in_dialog:
-            dialog.change(partial(name_caller, account=account))
-
     def challenge(self, realm: Text | None = None, www: bool | None = None) -> None:
         """Ask for credentials: 401 to a REGISTER, 407 to anything else."""
-        auth = self.worker.authentication
+        auth = self.worker.features.get(Authentication)
         if auth is None:
             raise RuntimeError("challenge() needs [auth] enabled = true")
         as_registrar = self.method == "REGISTER" if www is None else www
@@ -671,7 +448,7 @@ class Request(ServerRequest):
         return Asked("alias_lookup", self._alias_lookup())
 
     async def _alias_lookup(self) -> bool:
-        user_lookup = self.worker.user_lookup
+        user_lookup = self.worker.features.get(UserLookup)
         found = None if user_lookup is None else await behind_alias(user_lookup, self.uri)
         if found is None:
             return False
@@ -684,9 +461,9 @@ class Request(ServerRequest):
         if self.unconfirmed or FORGOTTEN:
             raise self.forgotten()
         worker = self.worker
-        if worker.remote is not None:
-            worker.remote.register(self)
-            return
+        for feature in worker.features.save_registration:
+            if feature.save_registration(self):
+                return
         local: Address = worker.identity.listeners[self.listener]
         result = worker.registrar.save(self.message, self.source, local.reach, worker.wall_ms)
         if not result.status:  # the phone asks again
@@ -698,38 +475,11 @@ class Request(ServerRequest):
         if self.source.flow and accepted and worker.flows is not None:
             worker.flows.bind(self.source.flow)
         worker.counters.add(REGISTRAR_ACCEPTED_REGS if accepted else REGISTRAR_REJECTED_REGS, 1)
-        delayed_answers = worker.delayed_answers
-        if (
-            delayed_answers is None
-            or not accepted
-            or not delayed_answers.hold(self, result, worker.registrar.table, worker.now)
-        ):
-            self.answer(result.status, result.reason, result.headers, b"")
-
-    def drop(self) -> None:
-        """Do not answer at all."""
-        self.dropped = True
-
-    def relay(
-        self,
-        targets: list[Target] | None = None,
-        timeout: float | None = None,
-        silence: float | None = None,
-        ring_on: bool = False,
-    ) -> Outcome:
-        """Send the request on (§16): to `targets`, else along its Route or to its Request-URI.
-
-        After `timeout` seconds without an answer what rings is cancelled, and the outcome is 408.
-        Whoever has sent nothing for `silence` seconds, not even a provisional response, is given
-        up for the next address of its name; without one the outcome is 408 as well.
-        With `ring_on` the others go on when somebody declines for all (6xx).
-        While another relay is under way this one joins it.
-        """
-        if self.unconfirmed or FORGOTTEN:
-            raise self.forgotten()
-        if targets is not None:
-            check_targets(self.worker, targets)
-        return self.forward(targets, timeout, silence, ring_on)
+        if accepted:
+            for feature in worker.features.delay_register_response:
+                if feature.delay_register_response(self, result):
+                    return
+        self.answer(result.status, result.reason, result.headers, b"")
 
     def follow(self, outcome: Outcome | Tried, at_most: int = 5) -> Awaitable[Outcome | Tried]:
         """Go on to where a phone has sent the call (3xx), if `on_request` lets its user call there.
@@ -814,13 +564,13 @@ class Authorizing:
     def __await__(self) -> Generator[Any, Any, User | None]:
         request = self.request
         request.unconfirmed = False
-        auth = request.worker.authentication
+        auth = request.worker.features.get(Authentication)
         is_usual = self.own and self.realm is None and self.www is not False
         if is_usual and auth is not None and request.method == "REGISTER":
             user = None if request.forwarder is not None else usual_user(request, auth)
             if user is not None:
                 return known(user)
-        return request._authorize(self.realm, self.www, self.own).__await__()
+        return authenticate(request, self.realm, self.www, self.own).__await__()
 
 
 def authorizing(request: Request, realm: bytes | None, www: bool | None, own: bool) -> Authorizing:
@@ -830,22 +580,4 @@ def authorizing(request: Request, realm: bytes | None, www: bool | None, own: bo
     made.realm = realm
     made.www = www
     made.own = own
-    return made
-
-
-def request_from(
-    worker: WorkerContext, message: Message, source: Address, listener: int
-) -> Request:
-    """A Request, without the cost of calling a class, which is that of most of a policy."""
-    made = Request.__new__(Request)
-    made.begin(worker, message, source, listener)
-    return made
-
-
-def call_from(
-    worker: WorkerContext, invite: Message, source: Address, listener: int, user: User | None
-) -> Request:
-    """An INVITE of ours for somebody else, at the expense of `user`."""
-    made = request_from(worker, invite, source, listener)
-    made.forwarder = user
     return made

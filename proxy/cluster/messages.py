@@ -87,7 +87,8 @@ ROWS (20): what storage processes tell each other of provisioned rows; see
 
 EVENT (21): something that happened to a phone or a call, as `proxy/shm/history.py` encodes it.
 
-STRAY (22): a datagram for a request that is under way at the receiver; see `workers/runtime/anycast_messages.py`.
+STRAY (22): a datagram for a request that is under way at the receiver; see
+`workers/runtime/anycast_messages.py`.
 
 COPY (23): a datagram alone. A request: it is under way at the sender. A response: the sender does
 not need it, and the receiver may have sent the same request.

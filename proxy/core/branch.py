@@ -258,3 +258,9 @@ def is_at(uri: bytes, address: Address) -> bool:
     """Whether a URI names this address and port."""
     named = parse_uri(uri)
     return (named.host, named.port or SIP_PORT) == (address.host, address.port)
+
+
+def set_aside(branch: Branch) -> None:
+    """Let any other failure be better than this one, which is not for the caller."""
+    branch.response = None
+    branch.status = 503

@@ -6,8 +6,7 @@ from proxy.registrar.save cimport Registrar
 from proxy.core.signing.signer cimport Signer
 from proxy.core.local_names cimport Identity
 from proxy.core.pending cimport Pendings
-from proxy.features.policy_tools.ratelimit cimport Ratelimit
-from proxy.features.toll_fraud.protected cimport ProtectedAddresses
+from proxy.core.registry cimport Features
 from proxy.shm.flows cimport Flows
 from proxy.shm.process_table cimport Counters
 from proxy.transaction.layer cimport TransactionLayer
@@ -21,6 +20,8 @@ cdef class WorkerContext:
     cdef readonly Counters counters
     cdef readonly object log
     cdef public object resolve
+    cdef readonly type request_class
+    cdef readonly Features features
     cdef public double timer_c
     cdef public double failover
     cdef public double trying_after
@@ -30,24 +31,12 @@ cdef class WorkerContext:
     cdef readonly object mistakes
     cdef readonly Shedder shedder
     cdef public object on_reply
-    cdef public bint hides, transfers
-    cdef public object lookups, database
     cdef readonly dict internal_messages
-    cdef public object gateways
-    cdef public object remote
-    cdef public object authentication
-    cdef public object user_lookup
-    cdef readonly object addresses
-    cdef readonly ProtectedAddresses protected
-    cdef public Ratelimit pipes
     cdef public object hand_over, tell_nodes
-    cdef readonly object toolbox
     cdef public object nat_pings
     cdef public Tracker dialogs
-    cdef public object calls, media
-    cdef public object delayed_answers
     cdef public Flows flows
-    cdef public object homes, kept, large_requests, waker
+    cdef public object large_requests
     cdef readonly HybridClock clock
     cdef readonly dict literals
     cdef readonly double now

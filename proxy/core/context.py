@@ -9,12 +9,9 @@ from proxy.core.emergency import EMERGENCY, EmergencyNames
 from proxy.core.local_names import Identity
 from proxy.core.pending import Pendings
 from proxy.core.policy_errors import PolicyFaults
+from proxy.core.registry import Features
 from proxy.core.signing.signer import Signer
 from proxy.dialog.tracker import Tracker
-from proxy.features.auth.address_groups import AddressGroups
-from proxy.features.policy_tools.ratelimit import Ratelimit
-from proxy.features.policy_tools.toolbox import Toolbox
-from proxy.features.toll_fraud.protected import ProtectedAddresses
 from proxy.limits.overload import OverloadRules, Shedder
 from proxy.registrar.binding import Faults
 from proxy.registrar.rules import RegistrarRules
@@ -30,18 +27,6 @@ from proxy.versions.hlc import HybridClock
 
 if TYPE_CHECKING:
     from proxy.core.next_hop.large_requests import LargeRequests
-    from proxy.features.auth.authentication import Authentication
-    from proxy.features.auth.user_lookup import UserLookup
-    from proxy.features.dialog_tracking.call_tracker import CallTracker
-    from proxy.features.gateways.failover import Gateways
-    from proxy.features.home_nodes.forwarding import Homes
-    from proxy.features.lookups.http_lookup import Lookups
-    from proxy.features.lookups.sql_query import SqlQueries
-    from proxy.features.media.anchoring import Anchoring
-    from proxy.features.push.wake_up import Waker
-    from proxy.features.sql_location.delayed_responses import DelayedAnswers
-    from proxy.features.sql_location.sql_only import SqlOnlyClient
-    from proxy.features.stored_requests.request_store import KeptRequests
     from proxy.registrar.nat_pings import NatPings
 
 
@@ -87,16 +72,18 @@ class WorkerContext:
         log: EventLog,
         resolve: Resolve,
         timer_c: float,
+        request_class: Any,
     ) -> None:
         # what all requests need
         self.layer = layer
         self.signer = signer
         self.identity = identity
-        self.counters, self.log = counters, log
+        self.counters = counters
+        self.log = log
         self.resolve = resolve
+        self.request_class = request_class  # the subclass of ProxyRequest that policies receive
+        self.features = Features()
         self.literals: dict[bytes, Address] = {}  # URIs and addresses seen as text
-        self.addresses = AddressGroups()
-        self.protected = ProtectedAddresses(self.addresses)
         # what other processes of this node tell a worker: the first byte says which of these it is
         self.internal_messages: dict[int, Callable[[bytes], None]] = {}
         # hand_over(listener, sockaddr, data): whether it was another worker's and has gone there
@@ -110,32 +97,17 @@ class WorkerContext:
         # what is admitted
         self.emergency = EmergencyNames(EMERGENCY)
         self.shedder = Shedder(OverloadRules())
-        self.pipes: Ratelimit | None = None  # the worker's, for policies
-        self.toolbox = Toolbox()
-        # policies, and what they wait for; None: this node does not ask there
+        # the policy, and what it waits for
         self.on_reply: ReplyHandler | None = None  # the policy's, if it has one
-        self.hides = self.transfers = False  # whether it ever does that to the sides of a call
         self.mistakes = PolicyFaults()
         self.pendings = Pendings(layer.timers, counters)
-        self.lookups: Lookups | None = None  # web servers
-        self.database: SqlQueries | None = None
-        self.authentication: Authentication | None = None  # where [auth] is enabled
-        self.user_lookup: UserLookup | None = None  # where a database is used
         # phones
         self.clock = HybridClock()
         self.registrar = Registrar(location, rules, self.clock, Faults(), Witness(log).tell)
-        self.remote: SqlOnlyClient | None = None  # sql-only: who asks the database instead
-        self.delayed_answers: DelayedAnswers | None = None  # those that wait for the database
         self.nat_pings: NatPings | None = None  # of a worker that keeps phones reachable
         self.flows: Flows | None = None  # open connections; None: there is nothing but UDP
         self.large_requests: LargeRequests | None = None  # those that go by TCP
-        self.homes: Homes | None = None  # where phones of other nodes are reached
-        self.kept: KeptRequests | None = None  # whose callers would not repeat them
-        self.waker: Waker | None = None  # of phones that sleep; None: nobody sends pushes
-        self.gateways: Gateways = None  # type: ignore[assignment] # until it has read them
         self.dialogs: Tracker | None = None  # None: calls are not tracked
-        self.calls: CallTracker | None = None  # hears of them then
-        self.media: Anchoring | None = None  # has engines carry their media
 
     def set_time(self, monotonic: float, wall_ms: int) -> None:
         """The time of this turn: monotonic seconds and wall-clock milliseconds."""

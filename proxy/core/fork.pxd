@@ -1,14 +1,14 @@
 cimport cython
+from proxy.core.cseq cimport answered_as
+from proxy.core.hooks cimport DialogObserver, Feature, topology_of
 from proxy.dialog.route_set cimport names_target, target_of
 from proxy.registrar.lookup cimport Target
 from proxy.core.branch cimport Branch, BranchUser, grouped, still_at, where_is
-from proxy.features.dialog_tracking.call_tracker cimport CallTracker
-from proxy.features.dialog_tracking.cseq cimport answered_as
 from proxy.core.signing.flow_token cimport contact_at, tell_caller
 from proxy.core.next_hop.flows cimport address_now
 from proxy.core.privacy cimport may_withhold
 from proxy.core.relay cimport Relay
-from proxy.features.toll_fraud.guard cimport may_forward
+from proxy.core.targets cimport destination_status
 from proxy.core.loop_detection cimport visits
 from proxy.core.context cimport WorkerContext
 from proxy.sip.address cimport Address
@@ -34,7 +34,7 @@ cdef class Fork(BranchUser):
     cdef public bytes reason
     cdef readonly bint invite
     cdef readonly bint within
-    cdef public CallTracker calls
+    cdef public DialogObserver calls
     cdef public ForkUser user
     cdef public list waiting
     cdef public int turns
@@ -53,11 +53,11 @@ cdef class Fork(BranchUser):
     cpdef shut_out(self, Target target, double now)
     @cython.locals(branch=Branch)
     cdef Branch add_branch(self, Target target, int breadth)
-    @cython.locals(branch=Branch, address=Address)
+    @cython.locals(branch=Branch, address=Address, feature=Feature)
     cpdef start_branch(self, Target target, int breadth, double now)
     cpdef located(self, Branch branch, object located)
     @cython.locals(worker=WorkerContext, relay=Relay, address=Address, listener=int, name=bytes,
-                   datagram=bytes, attempt=int, call="unsigned int")
+                   datagram=bytes, attempt=int, denied=int, call="unsigned int")
     cpdef call(self, Branch branch, double now)
     cdef bint go_by_stream(self, Branch branch, Address address, double now) except *
     @cython.locals(status=int, client=Transaction)
@@ -70,15 +70,16 @@ cdef class Fork(BranchUser):
     cpdef bint try_next_address(self, Branch branch, double now) except *
     @cython.locals(other=Target)
     cpdef try_other_flow(self, Branch branch, double now)
+    @cython.locals(feature=Feature)
     cpdef close(self, Branch branch, int status, Message message, double now)
     cdef tell_silent(self, Branch branch, Message message)
     @cython.locals(chosen=Branch)
     cpdef forward_best(self, double now)
     cpdef cancel(self, bytes reason, double now)
     cpdef end(self, int status, double now)
-    @cython.locals(calls=CallTracker, heard=list, one=Branch)
+    @cython.locals(calls=DialogObserver, heard=list, one=Branch)
     cdef bint leave(self, double now) except *
-    @cython.locals(calls=CallTracker, one=Branch)
+    @cython.locals(one=Branch)
     cdef list unheard(self)
     @cython.locals(branch=Branch, user=ForkUser)
     cpdef give_away(self, int status, double now)

@@ -29,6 +29,8 @@ from proxy.core.branch_states import (
     SILENCE,
 )
 from proxy.core.context import WorkerContext
+from proxy.core.cseq import answered_as, number_sent
+from proxy.core.hooks import DialogObserver, topology_of
 from proxy.core.loop_detection import visits
 from proxy.core.next_hop.flows import address_now
 from proxy.core.next_hop.locate import Located
@@ -36,13 +38,9 @@ from proxy.core.pending import rounded
 from proxy.core.privacy import may_withhold, withheld_lines
 from proxy.core.relay import Relay
 from proxy.core.signing.flow_token import contact_at, tell_caller
+from proxy.core.targets import destination_status
 from proxy.dialog.route_set import names_target, target_of
 from proxy.errors import BadMessage, LocateError
-from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.cseq import answered_as, number_sent
-from proxy.features.toll_fraud.destinations import denial_status
-from proxy.features.toll_fraud.guard import may_forward
-from proxy.features.topology_hiding.responses import answer_shown, concealed, revealed
 from proxy.limits.bounds import BRANCHES, LOCATED_TARGETS
 from proxy.limits.counters import (
     DROP_REPLIES,
@@ -104,7 +102,7 @@ class Fork(BranchUser):
         self.invite = relay.invite
         self.within = len(relay.message.to_tag) > 0  # a dialog that there is already
         self.dialog_key = self.did = NOTHING
-        self.calls: CallTracker | None = None  # who hears of it, if the call is tracked
+        self.calls: DialogObserver | None = None  # who hears of it, if the call is tracked
         self.rewriter = None
         self.user: ForkUser | None = user
         self.waiting: list[list[Target]] | None = None  # groups of equal q, the best last
@@ -194,9 +192,10 @@ class Fork(BranchUser):
     def start_branch(self, target: Target, breadth: int, now: float) -> None:
         """Find out where a target is; calls at once when no name has to be resolved."""
         branch = self.add_branch(target, breadth)
-        waker = self.worker.waker
-        if target.sleeper is not None and waker is not None and waker.holds(branch, now):
-            return
+        if target.sleeper is not None:
+            for feature in self.worker.features.delay_branch:
+                if feature.delay_branch(branch, now):
+                    return
         try:
             address = self.relay.find(target, branch)
         except (BadMessage, LocateError) as error:
@@ -236,8 +235,9 @@ class Fork(BranchUser):
         address = branch.address
         if address is None:
             address = branch.addresses[branch.attempt]
-        if not may_forward(relay, branch.target, address, branch.address is None):
-            self.close(branch, denial_status(branch.target), None, now)
+        denied = destination_status(relay, branch.target, address, branch.address is None)
+        if denied:
+            self.close(branch, denied, None, now)
             return
         listener = relay.way_out(branch.target, address)
         if listener < 0:
@@ -251,7 +251,7 @@ class Fork(BranchUser):
         if self.number:
             branch.number = number_sent(relay)
         if self.calls is not None:
-            self.calls.sent(self)
+            self.calls.on_branch_sent(self)
         attempt = branch.attempt
         if len(self.branches) > 1:
             attempt += LOCATED_TARGETS * self.tried_before(branch)
@@ -300,7 +300,7 @@ class Fork(BranchUser):
         """A response on a branch (§16.7); BadMessage, and no change, if it has but one Via."""
         status = message.status
         if message.via_count == 1:
-            message = revealed(self.worker, message)
+            message = topology_of(self.worker).restore_response(message)
             self.hides = self.hides or message.via_count > 1
         if self.number:
             message = answered_as(message, self.number)
@@ -340,7 +340,7 @@ class Fork(BranchUser):
             if self.invite and not self.final_status and not branch.written_off:  # RFC 4320 §4.1
                 self.forward(status, message, branch, now)
                 if self.calls is not None:
-                    self.calls.answered(self, status, message, branch)
+                    self.calls.on_response(self, status, message, branch)
         if branch.cancel_wanted:
             self.cancel_branch(branch, now)
 
@@ -350,7 +350,7 @@ class Fork(BranchUser):
         if first or self.invite:
             self.forward(status, message, branch, now)
         if self.calls is not None:
-            self.calls.answered(self, status, message, branch)
+            self.calls.on_response(self, status, message, branch)
         if branch.state != FINAL:
             branch.state = FINAL
             branch.status = status
@@ -366,7 +366,7 @@ class Fork(BranchUser):
             if user is not None:
                 user.succeeded(self, now)
             if self.calls is not None:
-                self.calls.let_go(self)
+                self.calls.on_fork_succeeded(self)
             self.relay = SPENT
 
     def fail(self, branch: Branch, status: int, now: float) -> None:
@@ -407,8 +407,9 @@ class Fork(BranchUser):
         if (message is None or status == FLOW_FAILED) and not branch.given_up:
             if branch.target.other_flow is not None:
                 self.try_other_flow(branch, now)
-            elif branch.target.sleeper is not None and self.worker.waker is not None:
-                self.worker.waker.lose(branch, status, now)
+            elif branch.target.sleeper is not None:
+                for feature in self.worker.features.on_branch_unreachable:
+                    feature.on_branch_unreachable(branch, status, now)
         self.open -= 1
         if status >= 600 and not self.rings_on and not self.final_status:
             self.waiting = None
@@ -426,7 +427,7 @@ class Fork(BranchUser):
     def tell_silent(self, branch: Branch, message: Message | None) -> None:
         """A phone rings no more. While the call goes on all the same, its lamp has to know."""
         if self.calls is not None and self.invite and not self.final_status:
-            self.calls.fell_silent(self, branch, message)
+            self.calls.on_branch_ended(self, branch, message)
 
     def exhausted(self, now: float) -> None:
         """No branch is left: the next group, or the user."""
@@ -450,7 +451,7 @@ class Fork(BranchUser):
             relay = self.relay
             trying = response(relay.message, 100, b"Trying", b"", b"", b"", relay.top_via, False)
             if relay.hiding is not None:
-                trying = answer_shown(relay, trying)
+                trying = topology_of(self.worker).rewrite_local_response(relay, trying)
             self.server.respond(100, trying, now)
 
     def find_callee(self, message: Message, branch: Branch, client: Transaction) -> None:
@@ -479,7 +480,7 @@ class Fork(BranchUser):
                 return
         if self.hides and message is not None:
             dialog = None if self.relay is None else self.relay.dialog
-            datagram = concealed(self.worker, message, datagram, dialog)
+            datagram = topology_of(self.worker).rewrite_response(message, datagram, dialog)
         if status >= 200:
             self.final_status = status
         sent = self.server.respond(status, datagram, now)
@@ -496,7 +497,7 @@ class Fork(BranchUser):
             chosen = self.chosen()
             self.send_failure(chosen, now)
             if self.calls is not None:
-                self.calls.failed(self, chosen)
+                self.calls.on_fork_failed(self, chosen)
             self.forget_failures()
         self.rewriter = None
 
@@ -518,7 +519,7 @@ class Fork(BranchUser):
         else:
             datagram = forwarded_response(message, chosen.edits, challenges)
         if self.hides:
-            datagram = concealed(self.worker, message, datagram)
+            datagram = topology_of(self.worker).rewrite_response(message, datagram, None)
         self.server.respond(message.status, datagram, now)
         self.worker.counters.add(FWD_REPLIES, 1)
         self.worker.counters.add(TM_RELAYED_REPLIES, 1)
@@ -571,7 +572,7 @@ class Fork(BranchUser):
             relay.message, status, reason_phrase(status), tag, b"", b"", relay.top_via, False
         )
         if relay.hiding is not None:
-            datagram = answer_shown(relay, datagram)
+            datagram = topology_of(self.worker).rewrite_local_response(relay, datagram)
         self.server.respond(status, datagram, now)
         self.worker.counters.add(TM_LOCAL_REPLIES, 1)
 
@@ -594,7 +595,7 @@ class Fork(BranchUser):
             if status < 300:
                 self.reason = ELSEWHERE
             if self.calls is not None:
-                self.calls.failed(self, self.chosen() if self.branches else None)
+                self.calls.on_fork_failed(self, self.chosen() if self.branches else None)
             self.forget_failures()
             self.waiting = None
             self.cancel_open(now)
@@ -614,15 +615,15 @@ class Fork(BranchUser):
             for one in self.branches
             if (one.heard and one.state != FINAL) or (one.status >= 600 and not self.rings_on)
         ]
-        if not calls.is_elsewhere(self.relay, len(heard) > 0, self.unheard()):
+        if not calls.is_handled_elsewhere(self.relay, len(heard) > 0, self.unheard()):
             return False
         self.give_away(200, now)
         return True
 
     def unheard(self) -> list[Branch]:
         """Which phones another node with our address may have heard instead."""
-        calls = self.calls
-        if calls is None or not calls.tracker.store.rules.anycast:
+        tracker = self.worker.dialogs
+        if self.calls is None or tracker is None or not tracker.store.rules.anycast:
             return []
         return [
             one

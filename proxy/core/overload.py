@@ -6,8 +6,8 @@ is stateless and names a time to come back at, another one for each.
 
 from __future__ import annotations
 
-from proxy.api.request import request_from
 from proxy.core.context import WorkerContext
+from proxy.core.proxy_request import request_from
 from proxy.errors import BadMessage
 from proxy.limits import overload
 from proxy.limits.counters import (
@@ -21,8 +21,6 @@ from proxy.limits.counters import (
 )
 from proxy.limits.overload import Shedder, draw
 from proxy.sip.address import Address
-from proxy.sip.credentials import parse_credentials
-from proxy.sip.header_ids import AUTHORIZATION
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 
@@ -89,21 +87,9 @@ def is_known(worker: WorkerContext, message: Message, source: Address) -> bool:
         aor = worker.registrar.rules.domains.aor(parse_uri(message.to_addr.uri))
         if worker.registrar.table.expires_at(aor):
             return True
-        return worker.authentication is not None and was_challenged(worker, message, source)
+        for feature in worker.features.is_challenge_response:
+            if feature.is_challenge_response(message, source, worker.wall_ms):
+                return True
+        return False
     except BadMessage:
         return False
-
-
-def was_challenged(worker: WorkerContext, message: Message, source: Address) -> bool:
-    """Whether the first credentials bear a nonce that we made, and not too long ago.
-
-    Their realm is taken as they name it: the nonce was made for it, or is none of ours.
-    """
-    index = message.first_of(AUTHORIZATION)
-    given = parse_credentials(message.value(index)) if index >= 0 else None
-    if given is None:
-        return False
-    assert worker.authentication is not None
-    nonces = worker.authentication.nonces
-    made_ms = nonces.issued_ms(given.nonce, given.realm, given.algorithm, source.host)
-    return made_ms > 0 and bool(nonces.is_fresh(made_ms, worker.wall_ms))

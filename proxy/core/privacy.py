@@ -90,10 +90,7 @@ def realm_shown(message: Message) -> bytes:
 
 def is_trusted(worker: WorkerContext, address: Address) -> bool:
     """Whether an address may know who calls."""
-    if worker.addresses.group_of(address.host.decode(), address.port) >= 0:
-        return True
-    gateways = worker.gateways
-    return gateways is not None and gateways.sources.find(address, b"") is not None
+    return any(feature.is_trusted(address) for feature in worker.features.is_trusted)
 
 
 def withheld_lines(

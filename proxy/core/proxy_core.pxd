@@ -1,7 +1,8 @@
 cimport cython
+from proxy.core.proxy_request cimport ProxyRequest, request_from
+from proxy.core.hooks cimport topology_of
 from proxy.limits.overload cimport Shedder
 from proxy.core.context cimport WorkerContext
-from proxy.api.request cimport Request, request_from
 from proxy.core.overload cimport turns_away
 from proxy.core.stateless cimport ack_passed_on, send_ack, send_back, send_on
 from proxy.core.fast_response cimport is_awaited, passed_on
@@ -40,12 +41,12 @@ cdef class ProxyCore:
     cpdef refuse(self, bytes data, object error, Address source, int listener)
     cpdef bint answer_without_state(
         self, bytes data, object error, Address source, int listener) except *
-    @cython.locals(worker=WorkerContext, found=int, request=Request)
+    @cython.locals(worker=WorkerContext, found=int, request=ProxyRequest)
     cpdef receive_request(self, Message message, Address source, int listener)
     @cython.locals(worker=WorkerContext, found=int)
     cpdef receive_response(self, Message message, Address source, int listener)
     @cython.locals(worker=WorkerContext, server=Transaction)
-    cpdef cancel(self, Request request)
+    cpdef cancel(self, ProxyRequest request)
 
 cdef object read(int listener, bytes data)
 cdef bint is_of_call(Message cancel, Message invite) except *

@@ -10,13 +10,13 @@ from traceback import format_tb
 
 import cython
 
-from proxy.api.request import Policy, Request, request_from
 from proxy.constants import INTERNAL_LISTENER
 from proxy.core.context import WorkerContext
+from proxy.core.hooks import Handler, topology_of
 from proxy.core.overload import turns_away
+from proxy.core.proxy_request import ProxyRequest, request_from
 from proxy.core.stateless import ack_passed_on, send_ack, send_back, send_on
 from proxy.errors import BadMessage, BadUri
-from proxy.features.topology_hiding.requests import uncovered
 from proxy.limits.counters import (
     BAD_MSG_HDR,
     BAD_URIS_RCVD,
@@ -71,7 +71,7 @@ STAGE = 32  # messages that are read together (ARCHITECTURE.md, decisions)
 class ProxyCore:
     """One worker's proxy: `receive` datagrams, send what gathers in `node.layer.outbox`."""
 
-    def __init__(self, worker: WorkerContext, policy: Policy) -> None:
+    def __init__(self, worker: WorkerContext, policy: Handler) -> None:
         self.worker = worker
         self.policy = policy
         self.renames = False  # whether it ever shows another caller than there is
@@ -245,7 +245,7 @@ class ProxyCore:
         if found == SPARE_RESPONSE and worker.tell_nodes is not None:
             worker.tell_nodes(message.data)
 
-    def cancel(self, request: Request) -> None:
+    def cancel(self, request: ProxyRequest) -> None:
         """§9.2 and §16.10: answer it and cancel the INVITE, or send it after one we forgot."""
         worker = self.worker
         server = worker.layer.invite_of(request.message)
@@ -256,20 +256,20 @@ class ProxyCore:
         invite = server.user
         came = request.message
         if (
-            isinstance(invite, Request)
+            isinstance(invite, ProxyRequest)
             and not is_of_call(came, invite.message)
             and not is_of_call(meant(worker, came), invite.message)
         ):
             worker.counters.add(DROP_REQUESTS, 1)  # the branch has been guessed
             return
         request.reply(200)
-        if isinstance(invite, Request):
+        if isinstance(invite, ProxyRequest):
             invite.cancel(reason_lines(request.message), worker.now)
 
 
 def meant(worker: WorkerContext, cancel: Message) -> Message:
     """A CANCEL as it would be if nothing was hidden."""
-    found = uncovered(worker, cancel)
+    found = topology_of(worker).restore_request(cancel)
     return cancel if found is None else found[0]
 
 

@@ -18,7 +18,6 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.hidden import Hidden
 from proxy.dialog.nat import caller_reached_at
 from proxy.errors import BadMessage
-from proxy.features.topology_hiding.outgoing import build_hidden
 from proxy.limits import bounds
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address, address_reached
@@ -255,7 +254,10 @@ class Relay:
     def build(self, target: Target, branch: bytes, listener: int, breadth: int) -> bytes:
         """The datagram of one branch, leaving by `listener`; `breadth` 0 says nothing of it."""
         if self.hiding is not None:
-            return build_hidden(self, target, branch, listener, breadth)
+            assert self.worker.features.topology is not None
+            return self.worker.features.topology.build_request(
+                self, target, branch, listener, breadth
+            )
         message = self.message
         identity = self.worker.identity
         changes = self.changes
@@ -359,10 +361,9 @@ class Relay:
         worker = self.worker
         uri = parse_uri(self.message.request_uri)
         name: bytes = worker.identity.names.get((uri.host, uri.port), b"") if uri.port else b""
-        if not name and worker.gateways is not None:
-            listener: Address = worker.identity.listeners[self.listener]
-            gateway = worker.gateways.sources.find(self.source, listener.hostport)
-            name = b"" if gateway is None else gateway.our_name
+        listener: Address = worker.identity.listeners[self.listener]
+        for feature in worker.features.local_name_for:
+            name = name or feature.local_name_for(self.source, listener.hostport)
         return name
 
     def names_us(self, target: Target) -> bool:

@@ -1,9 +1,9 @@
 cimport cython
+from proxy.core.hooks cimport DialogObserver, Feature, topology_of
 from proxy.constants cimport reason_phrase
 from proxy.dialog.dialog cimport Dialog
 from proxy.registrar.lookup cimport Target
 from proxy.core.targets cimport target_within
-from proxy.features.dialog_tracking.call_tracker cimport CallTracker
 from proxy.core.pending cimport Pending
 from proxy.core.privacy cimport may_withhold
 from proxy.core.relay cimport Relay
@@ -11,10 +11,9 @@ from proxy.core.reply cimport ReplyRewriter
 from proxy.core.fork cimport Fork
 from proxy.core.branch cimport Branch
 from proxy.core.route cimport is_shown, prepare_routes
-from proxy.core.runner cimport Server
+from proxy.core.runner cimport PolicyRunner
 from proxy.core.loop_detection cimport has_looped
 from proxy.core.context cimport WorkerContext
-from proxy.shm.packed cimport get_u32
 from proxy.sip.address cimport Address, address_of
 from proxy.sip.message cimport Message
 from proxy.sip.patching cimport is_sent_by, response
@@ -22,16 +21,16 @@ from proxy.sip.scanner cimport stands_alone
 from proxy.sip.uri cimport Uri
 from proxy.transaction.layer cimport Transaction, TransactionLayer
 
-cdef int AT_FLAGS, LOOKS, MEDIA
+cdef int LOOKS
 cdef int LOOPS_DETECTED, PROXY_REQUIRE, REPLACES, RELAYED_HEADER_LINES, ROUTE, SIP_PORT
 cdef int SL_1XX_REPLIES, SL_SENT_REPLIES, TM_UAS_TRANSACTIONS, TOO_MANY_HOPS
 cdef int TRANSACTIONS_REFUSED, TRYING
 cdef bytes CAPABILITIES, FAULT, NOTHING, OVERLOAD, REQUEST
 
-@cython.locals(target=Target)
+@cython.locals(feature=Feature, fork=Fork)
+cdef Fork new_fork(Relay relay)
+@cython.locals(target=Target, feature=Feature)
 cdef Target usual_target(Relay relay, bint own_route)
-
-cdef bint is_refer(Message request) except -1
 
 @cython.final
 cdef class Outcome(Pending):
@@ -44,7 +43,7 @@ cdef class Outcome(Pending):
     @cython.locals(context=Fork)
     cpdef end(self, int status)
 
-cdef class ServerRequest(Server):
+cdef class ServerRequest(PolicyRunner):
     cdef readonly Message message
     cdef readonly Address source
     cdef readonly int listener
@@ -71,6 +70,7 @@ cdef class ServerRequest(Server):
     cdef object _description
     cdef begin(self, WorkerContext worker, Message message, Address source, int listener)
     cpdef redirect(self, bytes uri)
+    @cython.locals(feature=Feature)
     cpdef prepare(self)
     cpdef bint uncover(self) except *
     cpdef bint passes(self) except *
@@ -78,7 +78,7 @@ cdef class ServerRequest(Server):
     cpdef bint may_be_relayed(self) except *
     @cython.locals(worker=WorkerContext, layer=TransactionLayer)
     cpdef bint hold(self) except *
-    @cython.locals(worker=WorkerContext, relay=Relay, calls=CallTracker, context=Fork)
+    @cython.locals(worker=WorkerContext, relay=Relay, calls=DialogObserver, context=Fork)
     cdef bint fork(self) except *
     @cython.locals(port=int)
     cpdef bint handed_over(self) except *
@@ -92,23 +92,27 @@ cdef class ServerRequest(Server):
     cpdef refuse(self, int status, bytes headers=*)
     cdef turn_away(self, int status)
     @cython.locals(status=int)
-    cdef bint is_admitted(self, CallTracker calls) except *
+    cdef bint is_admitted(self, DialogObserver calls) except *
     @cython.locals(context=Fork, dialog=Dialog)
     cpdef cancel(self, bytes reason, double now)
-    @cython.locals(message=Message)
+    @cython.locals(message=Message, feature=Feature)
     cpdef run(self, object policy)
     cpdef bint may_await(self, Pending pending) except *
     cdef bint can_wait(self) except *
     cdef refused(self, object error)
-    @cython.locals(calls=CallTracker)
+    @cython.locals(calls=DialogObserver)
     cpdef fail(self, int status, str reason, bytes headers=*)
     cpdef mistaken(self, object error)
     cpdef dict concerned(self)
-    @cython.locals(outcome=Outcome, context=Fork, now=double)
+    @cython.locals(outcome=Outcome, context=Fork, now=double, feature=Feature)
     cdef Outcome forward(self, list targets, object timeout, object silence, bint ring_on=*)
-    @cython.locals(context=Fork, relay=Relay, calls=CallTracker)
+    @cython.locals(context=Fork, relay=Relay, calls=DialogObserver)
     cdef bint go_on(self) except *
     @cython.locals(worker=WorkerContext, relay=Relay)
     cpdef ReplyRewriter reply_rewriter(self)
-    @cython.locals(context=Fork, calls=CallTracker)
+    @cython.locals(context=Fork, calls=DialogObserver)
     cpdef ended(self)
+    @cython.locals(feature=Feature)
+    cpdef settled(self, Fork context, double now)
+    @cython.locals(feature=Feature)
+    cpdef succeeded(self, Fork context, double now)

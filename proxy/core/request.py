@@ -11,13 +11,12 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-import cython
-
 from proxy.constants import CAPABILITIES, SIP_PORT, reason_phrase
 from proxy.core import history
-from proxy.core.branch import CHALLENGES
+from proxy.core.branch import CHALLENGES, set_aside
 from proxy.core.context import WorkerContext
 from proxy.core.fork import Fork
+from proxy.core.hooks import DialogObserver, topology_of
 from proxy.core.loop_detection import has_looped
 from proxy.core.next_hop.locate import known_hop, next_hop
 from proxy.core.next_hop.route_names import after_names
@@ -27,21 +26,10 @@ from proxy.core.reject_reasons import refusal
 from proxy.core.relay import Relay
 from proxy.core.reply import Reply, ReplyRewriter
 from proxy.core.route import is_shown, prepare_routes
-from proxy.core.runner import Server
+from proxy.core.runner import PolicyRunner
 from proxy.core.targets import target_within
-from proxy.dialog.layout import AT_FLAGS, MEDIA
 from proxy.dialog.refusers import FAULT, OVERLOAD, REQUEST
 from proxy.errors import BadMessage, BadUri, Dispatched, LocateError, Refused
-from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.gateways.trunk_auth import logs_in, set_aside
-from proxy.features.home_nodes.forwarding import deliver
-from proxy.features.media.anchored_fork import fork_for
-from proxy.features.path.edge_proxy import remember
-from proxy.features.stored_requests.request_store import key_of
-from proxy.features.toll_fraud.destinations import mark_referred
-from proxy.features.toll_fraud.refer import identify_sender, screen_refer
-from proxy.features.topology_hiding.requests import uncovered
-from proxy.features.topology_hiding.responses import answer_shown
 from proxy.limits import bounds
 from proxy.limits import counters as ids
 from proxy.limits.counters import (
@@ -52,7 +40,6 @@ from proxy.limits.counters import (
     TOO_MANY_HOPS,
     TRANSACTIONS_REFUSED,
 )
-from proxy.registrar.layout import UNROUTED
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address, address_of
 from proxy.sip.header_ids import PROXY_REQUIRE, REPLACES, ROUTE
@@ -63,7 +50,7 @@ from proxy.sip.uri import Uri
 from proxy.transaction.layer import Transaction
 
 if TYPE_CHECKING:
-    from proxy.features.auth.authentication import User
+    from proxy.core.user import User
     from proxy.sip.description import Description
 
 NOTHING = b""
@@ -73,9 +60,6 @@ KEEPING = 1
 KEPT_AFTER = 1.0  # seconds: who answers sooner costs nothing
 LOOKS = 15  # at whether it has gone on: after three seconds others may think that we are down
 RELAYED_HEADER_LINES = bounds.HEADER_LINES - 16  # the rest is for what we and the policy add
-
-if not cython.compiled:
-    from proxy.shm.words import get_u32
 
 
 class Outcome(Pending):
@@ -104,8 +88,9 @@ class Outcome(Pending):
     def end(self, status: int) -> None:
         """The relay is over."""
         context = self.context
-        if self.kept and context is not None and context.worker.kept is not None:
-            context.worker.kept.remove(self.kept)
+        if self.kept and context is not None:
+            for feature in context.worker.features.on_wait_ended:
+                feature.on_wait_ended(self.kept)
         self.status = status
         self.context = None
         self.finish(None)
@@ -130,30 +115,32 @@ class Outcome(Pending):
     def keep(self, context: Fork) -> None:
         """Let the policy go on in another worker if this one dies (R20)."""
         worker, relay = context.worker, context.relay
-        if self.waiter is not None and worker.kept is not None:
-            key = key_of(relay.message)
-            if worker.kept.keep(key, relay, worker.wall + int(self.timeout)):
-                self.kept = key
+        if self.waiter is not None:
+            until = worker.wall + int(self.timeout)
+            for feature in worker.features.on_long_wait:
+                self.kept = feature.on_long_wait(relay, until) or self.kept
+
+
+def new_fork(relay: Relay) -> Fork:
+    """Create the fork for a request; a feature may substitute its own subclass."""
+    for feature in relay.worker.features.create_fork:
+        fork: Fork | None = feature.create_fork(relay)
+        if fork is not None:
+            return fork
+    return Fork.__new__(Fork)
 
 
 def usual_target(relay: Relay, own_route: bool) -> Target:
     """Along the Route, or to the Request-URI; within a call strangers learn no withheld name."""
     target = target_within(relay)
-    if relay.referred_uri:
-        mark_referred(relay, target)
-    elif not own_route and len(relay.message.to_tag) > 0:
-        target.provenance = UNROUTED
+    for feature in relay.worker.features.on_default_target:
+        feature.on_default_target(relay, target, own_route)
     if may_withhold(relay.message) and len(relay.message.to_tag) > 0:
         withhold(relay, target)
     return target
 
 
-def is_refer(request: Message) -> bool:
-    """Return True for a REFER; the first letter rules out most requests cheaply."""
-    return request.data[request.start] == ord("R") and request.method == "REFER"
-
-
-class ServerRequest(Server):
+class ServerRequest(PolicyRunner):
     """One new request, its policy at work, and what has been done about it so far."""
 
     def __init__(
@@ -209,15 +196,17 @@ class ServerRequest(Server):
             or is_shown(message.request_uri)
         ):
             self.prepare()
-            if self.in_dialog and is_refer(message):
-                policy = partial(identify_sender, policy)
+            if self.in_dialog:
+                for feature in self.worker.features.on_in_dialog_request:
+                    policy = feature.on_in_dialog_request(self.relaying, policy)
             if not self.own_route and len(self.relaying.routes()) > 0:
                 policy = partial(after_names, policy)
-            if self.from_home:
-                policy = deliver
-        remote = self.worker.remote
-        if remote is None or not remote.fetch(self, policy):
-            self.start(policy)
+        for feature in self.worker.features.on_request:
+            handler = feature.on_request(self, policy)
+            if handler is None:
+                return
+            policy = handler
+        self.start(policy)
 
     def may_await(self, pending: Pending) -> bool:
         """Whether what the policy awaits will come, and to nobody else."""
@@ -240,15 +229,15 @@ class ServerRequest(Server):
         """Answer for a policy that could not."""
         self.refuser = FAULT if not reason else OVERLOAD if status == 503 else REQUEST
         self.answer(status, reason.encode() or reason_phrase(status), headers, b"")
-        calls = self.worker.calls
+        calls = self.worker.features.dialogs
         if self.context is not None:
             self.end_fork(self.context, status)
         elif calls is not None:
-            calls.refused(self.relaying, status)
+            calls.on_rejected(self.relaying, status)
 
     def mistaken(self, error: BaseException) -> None:
         """The policy itself is at fault, whatever else it has forgotten: 500, and a log line."""
-        Server.mistaken(self, error)
+        PolicyRunner.mistaken(self, error)
         self.fail(500, "")
 
     def cause(self) -> bytes:
@@ -279,13 +268,13 @@ class ServerRequest(Server):
             # It may be the first that its receiver hears of a subscription (RFC 6665 §4.3).
             if self.method == "NOTIFY" and not relay.did:
                 relay.record_route = True
-        homes = self.worker.homes
-        if homes is not None and not self.own_route:
-            self.from_home = homes.vouches_for(self.message)
+        else:
+            for feature in self.worker.features.on_foreign_route:
+                feature.on_foreign_route(self)
 
     def uncover(self) -> bool:
         """Whether this came to a Contact that we have shown for another; then it is for that."""
-        found = uncovered(self.worker, self.message)
+        found = topology_of(self.worker).restore_request(self.message)
         if found is None:
             return False
         self.message, hidden = found
@@ -376,8 +365,8 @@ class ServerRequest(Server):
             outcome.begin()
         if self.cancelled:
             self.refuse(487)
-        if is_refer(self.message) and not self.from_home:
-            screen_refer(self, targets)
+        for feature in self.worker.features.before_relay:
+            feature.before_relay(self, targets)
         if self.answered or self.dropped or not self.may_be_relayed() or not self.hold():
             if self.elsewhere:
                 raise Dispatched
@@ -410,17 +399,13 @@ class ServerRequest(Server):
     def fork(self) -> bool:
         """Make what branches answer to; False where the call is refused that this belongs to."""
         worker, relay = self.worker, self.relaying
-        calls = worker.calls
+        calls = worker.features.dialogs
         if calls is not None and not self.from_home and not self.is_admitted(calls):
             return False
         if self.own_route and relay.dialog is None:
             relay.tell_new_address()
         assert self.server is not None
-        if relay.dialog is not None and get_u32(relay.dialog.payload, AT_FLAGS) & MEDIA:
-            context = fork_for(relay, relay.dialog)
-        else:
-            context = Fork.__new__(Fork)
-        self.context = context
+        context = self.context = new_fork(relay)
         context.begin(self, worker, relay, self.server)
         # the answers to others change no dialog; that to a BYE does if it has not itself
         if relay.dialog is not None and (relay.invite or self.method in ("BYE", "UPDATE")):
@@ -432,7 +417,7 @@ class ServerRequest(Server):
 
         A redirection that it has heard of is for nobody else. False where the call is refused.
         """
-        context, relay, calls = self.context, self.relaying, self.worker.calls
+        context, relay, calls = self.context, self.relaying, self.worker.features.dialogs
         assert context is not None
         if not context.open:  # or this one joins the other
             self.tried = len(context.branches)
@@ -448,9 +433,9 @@ class ServerRequest(Server):
             context.calls = calls
         return True
 
-    def is_admitted(self, calls: CallTracker) -> bool:
+    def is_admitted(self, calls: DialogObserver) -> bool:
         """Whether there is room for the call that this belongs to; answers where there is none."""
-        status = calls.forwarded(self.relaying)
+        status = calls.before_forward(self.relaying)
         if status:
             self.turn_away(status)
         return status == 0
@@ -502,9 +487,9 @@ class ServerRequest(Server):
             elif not self.answered and not self.dropped and not self.waiting:
                 self.worker.log.warning("policy gave no answer", method=self.method)
                 self.refuse(500)
-            calls = self.worker.calls
+            calls = self.worker.features.dialogs
             if calls is not None:
-                calls.refused(self.relaying, self.answered)
+                calls.on_rejected(self.relaying, self.answered)
         elif self.answered:
             self.end_fork(context, self.answered)
         elif self.dropped:
@@ -517,7 +502,7 @@ class ServerRequest(Server):
     def end_fork(self, context: Fork, status: int) -> None:
         """The request has had an answer of ours, or gets none: nobody need ring on."""
         if self.relaying.dialog is not None and not self.in_dialog:
-            context.calls = self.worker.calls  # the record may be younger than the relay
+            context.calls = self.worker.features.dialogs  # the record may be younger than the relay
         context.end(status, self.worker.now)
 
     def let_go(self) -> None:
@@ -528,8 +513,9 @@ class ServerRequest(Server):
 
     def settled(self, context: Fork, now: float) -> None:
         """The fork has failed: back to the policy if it waits, else upstream."""
-        if context.within and logs_in(self, context, now):
-            return
+        for feature in self.worker.features.on_fork_failed:
+            if feature.on_fork_failed(self, context, now):
+                return
         outcome = self.outcome
         waited_for = outcome is not None and self.awaited is outcome
         if outcome is not None:
@@ -544,7 +530,7 @@ class ServerRequest(Server):
         if not self.in_dialog and self.relaying.dialog is None:
             history.failed(self)
         elif not self.in_dialog:
-            context.calls = self.worker.calls  # the record may be younger than the relay
+            context.calls = self.worker.features.dialogs  # the record may be younger than the relay
         context.forward_best(self.worker.now)
 
     def succeeded(self, context: Fork, now: float) -> None:
@@ -554,8 +540,8 @@ class ServerRequest(Server):
         if context.calls is None and self.relaying.dialog is not None and not self.in_dialog:
             # A record that was made while it rang: nothing will tell it when the call is over.
             self.relaying.dialog.failed(self.answered)
-        if self.relaying.path:
-            remember(self)
+        for feature in self.worker.features.on_fork_succeeded:
+            feature.on_fork_succeeded(self.relaying)
         outcome = self.outcome
         if outcome is not None:
             outcome.end(context.final_status)
@@ -621,7 +607,7 @@ class ServerRequest(Server):
         source = self.source if via is None else None
         datagram = response(self.message, status, reason, tag, headers, body, via, False, source)
         if self.relaying.hiding is not None:
-            datagram = answer_shown(self.relaying, datagram)
+            datagram = topology_of(worker).rewrite_local_response(self.relaying, datagram)
         if status >= 200:
             self.answered = status
             if status == 483:

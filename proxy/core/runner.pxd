@@ -1,10 +1,7 @@
 cimport cython
 from proxy.core.fork cimport ForkUser
-from proxy.features.dialog_tracking.call_tracker cimport CallTracker
-from proxy.features.home_nodes.forwarding cimport still_there
 from proxy.core.pending cimport Pending
 from proxy.core.context cimport WorkerContext
-from proxy.sip.uri cimport parse_uri
 
 cdef extern from "Python.h":
     ctypedef struct PyObject:
@@ -29,17 +26,13 @@ cdef class Sleep(Pending):
 
 cdef Pending ENDED
 
-cdef class Server(ForkUser):
+cdef class PolicyRunner(ForkUser):
     cdef readonly WorkerContext worker
     cdef public object coroutine
     cdef public Pending awaited
     cdef public int turns
     cdef bint unconfirmed
     cdef serve(self, WorkerContext worker)
-    @cython.locals(worker=WorkerContext)
-    cdef Pending _look_up(self, str url, bytes body, str content_type, double timeout)
-    @cython.locals(calls=CallTracker)
-    cdef CallTracker _calls(self)
     cpdef bytes cause(self)
     cpdef stay(self)
     cpdef start(self, object policy)

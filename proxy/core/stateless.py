@@ -7,29 +7,25 @@ INVITE of an ACK or CANCEL had (R4, RFC 3261 §16.11). The ACK to a 2xx has no t
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 import cython
 
-from proxy.api.request import Request, request_from
 from proxy.constants import OWN_TAG_BYTES
 from proxy.core.context import WorkerContext
+from proxy.core.hooks import topology_of
 from proxy.core.next_hop.flows import reachable, way_back
 from proxy.core.next_hop.locate import Located
 from proxy.core.next_hop.route_names import take_off_known
 from proxy.core.privacy import withheld_lines
+from proxy.core.proxy_request import ProxyRequest, request_from
 from proxy.core.relay import Relay
 from proxy.core.signing.flow_token import contact_at, tell_caller
-from proxy.core.targets import target_within
+from proxy.core.targets import destination_status, target_within, ways_to
 from proxy.dialog.nat import reached_at
 from proxy.dialog.route_set import target_of
 from proxy.errors import LocateError
-from proxy.features.home_nodes.forwarding import ways_to
-from proxy.features.media.stateless_sdp import awaits_engine
-from proxy.features.toll_fraud.guard import may_forward
-from proxy.features.topology_hiding.outgoing import hidden_before
-from proxy.features.topology_hiding.requests import uncovered
-from proxy.features.topology_hiding.responses import concealed, refresh, revealed
 from proxy.limits.counters import (
     DROP_REPLIES,
     DROP_REQUESTS,
@@ -51,34 +47,45 @@ if not cython.compiled:
     from proxy.core.route import took_our_own
 
 
+def _is_delayed(
+    worker: WorkerContext,
+    message: Message,
+    resume: Callable[[Message], None],
+    receiver: Address | None,
+) -> bool:
+    """Return True if a feature holds the message back, and will call `resume` with it."""
+    hooks = worker.features.delay_stateless
+    return any(feature.delay_stateless(message, resume, receiver) for feature in hooks)
+
+
 # -- responses ------------------------------------------------------------------------------------
 
 
 def send_back(worker: WorkerContext, message: Message, source: Address, listener: int) -> None:
     """A response we keep no state for (§16.7): forwarded when we made its branch (R4)."""
-    calls = worker.calls
+    calls = worker.features.dialogs
     pings = worker.nat_pings if message.via_count == 1 else None
     if pings is not None and pings.answered(message.branch, worker.wall_ms):
         return
     if message.via_count == 1:
-        message = revealed(worker, message)
+        message = topology_of(worker).restore_response(message)
     vias = message.values(VIA)
     top = message.via
     if len(vias) > 1 and is_wanted(message) and worker.identity.is_listener(top.host, top.port):
         below = parse_via(vias[1])
         address, origin = way_back(top, below)
         if calls is not None:
-            message = calls.as_asked(message)
+            message = calls.restore_response(message)
         if address is not None and worker.signer.is_ours(
             message.branch, below.branch, origin, message
         ):
             towards = worker.identity.listener_for(address, listener)
             if towards >= 0 and not is_overtaken(worker, message):
                 go_on = partial(pass_back, worker, address, towards, source, listener)
-                if not awaits_engine(worker, message, go_on, address):
+                if not _is_delayed(worker, message, go_on, address):
                     go_on(message)
                 return
-    elif len(vias) == 1 and calls is not None and calls.answers_other(message):
+    elif len(vias) == 1 and calls is not None and calls.on_unmatched_response(message):
         return
     worker.counters.add(DROP_REPLIES, 1)
 
@@ -92,13 +99,13 @@ def pass_back(
     message: Message,
 ) -> None:
     """Send a response to where its request came from."""
-    calls = worker.calls
+    calls = worker.features.dialogs
     if calls is not None:
-        calls.passed_without_state(message, source, listener)
-        if message.via.param(b"th"):
-            refresh(worker, message)
+        calls.on_stateless_response(message, source, listener)
+        topology_of(worker).on_stateless_response(message)
     edits = edits_of(worker, message, source, listener) + withheld_lines(worker, message, address)
-    datagram = concealed(worker, message, forwarded_response(message, edits, b""))
+    datagram = forwarded_response(message, edits, b"")
+    datagram = topology_of(worker).rewrite_response(message, datagram, None)
     worker.layer.send(datagram, address, towards)
     worker.counters.add(STATELESS_RESPONSES, 1)
     worker.counters.add(FWD_REPLIES, 1)
@@ -132,7 +139,7 @@ def edits_of(
     if not reached or not contact:
         return ()
     if not response.has(RECORD_ROUTE):  # within a call, whose Route says where it was before
-        if worker.calls is not None:
+        if worker.features.dialogs is not None:
             return ()
         return ((response.first_of(CONTACT), contact_at(contact, reached)),)
     route = worker.identity.routes[listener]
@@ -150,13 +157,13 @@ def ack_passed_on(worker: WorkerContext, ack: Message, source: Address, listener
     """
     if ack.via_count > 1 or ack.max_forwards == 0 or ack.has(MAX_BREADTH):
         return False
-    if ack.body_end > ack.body_start and worker.media is not None:
+    if ack.body_end > ack.body_start and worker.features.delay_stateless:
         return False
     if not ack.to_tag or len(ack.to_tag) == OWN_TAG_BYTES:  # perhaps of an answer of ours
         return False
     hidden = None
     if not ack.has(ROUTE):
-        found = uncovered(worker, ack)
+        found = topology_of(worker).restore_request(ack)
         if found is None:
             return False
         ack, hidden = found
@@ -167,15 +174,15 @@ def ack_passed_on(worker: WorkerContext, ack: Message, source: Address, listener
         return False
     if relay.tokens:
         relay.show_names()
-    calls = worker.calls
-    if calls is not None and not calls.passes(relay):
+    calls = worker.features.dialogs
+    if calls is not None and not calls.before_stateless_request(relay):
         return True
     target = target_within(relay)
     address = relay.known_address(target)
     way = -1 if address is None else relay.way_out(target, address)
     if address is None or way < 0:
         return False
-    if not may_forward(relay, target, address, False):
+    if destination_status(relay, target, address, False):
         return True
     relay.fix_via()
     branch = relay.branch(target, 0)
@@ -183,11 +190,11 @@ def ack_passed_on(worker: WorkerContext, ack: Message, source: Address, listener
     worker.counters.add(STATELESS_REQUESTS, 1)
     worker.counters.add(FWD_REQUESTS, 1)
     if calls is not None:
-        calls.acknowledged(relay)
+        calls.on_ack_sent(relay)
     return True
 
 
-def send_ack(request: Request, renames: bool) -> None:
+def send_ack(request: ProxyRequest, renames: bool) -> None:
     """An ACK without a transaction (§16.11): to a 2xx along its Route, or after a death."""
     worker = request.worker
     request.uncover()
@@ -196,34 +203,38 @@ def send_ack(request: Request, renames: bool) -> None:
         worker.counters.add(SL_RECEIVED_ACKS, 1)  # to our own stateless refusal
         return
     go_on = partial(pass_seen, request, renames)
-    if not awaits_engine(worker, request.message, go_on):
+    if not _is_delayed(worker, request.message, go_on, None):
         pass_ack(request, renames)
 
 
-def pass_seen(request: Request, renames: bool, ack: Message) -> None:
+def pass_seen(request: ProxyRequest, renames: bool, ack: Message) -> None:
     """An ACK with a description, as a media engine has left it."""
     seen = request_from(request.worker, ack, request.source, request.listener)
     seen.relaying.hiding = request.relaying.hiding
     pass_ack(seen, renames)
 
 
-def pass_ack(request: Request, renames: bool) -> None:
+def pass_ack(request: ProxyRequest, renames: bool) -> None:
     """Send it on, and let its call hear of it."""
-    calls = request.worker.calls
+    calls = request.worker.features.dialogs
     if send_on(request, renames) and calls is not None:
-        calls.acknowledged(request.relaying)
+        calls.on_ack_sent(request.relaying)
 
 
-def send_on(request: Request, renames: bool) -> bool:
+def send_on(request: ProxyRequest, renames: bool) -> bool:
     """Forward an ACK or CANCEL without state; False when it has nowhere to go."""
     if request.message.has(ROUTE) or request.in_dialog:
         request.prepare()
         if not request.own_route and len(request.relaying.routes()) > 0:
             take_off_known(request)
-    calls = request.worker.calls
-    if not request.own_route and (calls is not None or request.worker.hides):
-        request.relaying.hiding = hidden_before(request.worker, request.message)
-    if calls is not None and len(request.message.to_tag) > 0 and not calls.passes(request.relaying):
+    calls = request.worker.features.dialogs
+    if not request.own_route:
+        request.relaying.hiding = topology_of(request.worker).state_of_invite(request.message)
+    if (
+        calls is not None
+        and len(request.message.to_tag) > 0
+        and not calls.before_stateless_request(request.relaying)
+    ):
         return False
     targets = targets_of(request)
     if renames and not request.own_route:  # nobody knows any more what was shown
@@ -238,7 +249,7 @@ def send_on(request: Request, renames: bool) -> bool:
     return True
 
 
-def targets_of(request: Request) -> list[Target]:
+def targets_of(request: ProxyRequest) -> list[Target]:
     """Where an ACK or CANCEL without a transaction may go: where its INVITE went.
 
     Along its dialog's Route, to our phones, or to the world for one of our phones.
@@ -255,7 +266,7 @@ def targets_of(request: Request) -> list[Target]:
     return []
 
 
-def is_from_phone(request: Request) -> bool:
+def is_from_phone(request: ProxyRequest) -> bool:
     """Whether a request comes from where the caller it names has registered from."""
     worker, host = request.worker, request.source.host
     caller = parse_uri(request.message.from_addr.uri)
@@ -267,7 +278,7 @@ def is_from_phone(request: Request) -> bool:
     return False
 
 
-def send_to(request: Request, target: Target, breadth: int) -> None:
+def send_to(request: ProxyRequest, target: Target, breadth: int) -> None:
     """Forward to one target; a host name is resolved first."""
     try:
         address = request.relaying.find(target, Straggler(request, target, breadth))
@@ -278,12 +289,12 @@ def send_to(request: Request, target: Target, breadth: int) -> None:
         send_at(request, target, address, breadth)
 
 
-def send_at(request: Request, target: Target, address: Address, breadth: int) -> None:
+def send_at(request: ProxyRequest, target: Target, address: Address, breadth: int) -> None:
     """§16.11, with the branch that the INVITE of this ACK or CANCEL had."""
     worker = request.worker
     relay = request.relaying
     listener = relay.way_out(target, address)
-    if listener < 0 or not may_forward(relay, target, address, False):
+    if listener < 0 or destination_status(relay, target, address, False):
         worker.counters.add(DROP_REQUESTS, 1)
         return
     relay.fix_via()
@@ -296,7 +307,7 @@ def send_at(request: Request, target: Target, address: Address, breadth: int) ->
 class Straggler:
     """An ACK or CANCEL that waits until the host name of its target is resolved."""
 
-    def __init__(self, request: Request, target: Target, breadth: int) -> None:
+    def __init__(self, request: ProxyRequest, target: Target, breadth: int) -> None:
         self.request = request
         self.target = target
         self.breadth = breadth

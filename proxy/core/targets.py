@@ -7,27 +7,27 @@ elsewhere, and a browser has no address at all: Replaces names a call that knows
 
 from __future__ import annotations
 
+from typing import Any
+
 from proxy.constants import SIP_PORT
 from proxy.core.context import WorkerContext
-from proxy.core.next_hop.flows import find_again, is_reachable, reached_now
+from proxy.core.hooks import topology_of
+from proxy.core.next_hop.flows import find_again, is_reachable, reachable, reached_now
 from proxy.core.relay import Relay
 from proxy.dialog.joint import is_joint
 from proxy.dialog.layout import CONTACT, FROM_URI, LEG_CONTACT, LEG_REACHED, REACHED, TO_URI
 from proxy.dialog.nat import is_inside
 from proxy.dialog.record import find_leg, key_of, leg_string, string
 from proxy.dialog.validation import remote_target, same_place
-from proxy.errors import Refused
-from proxy.features.path.edge_proxy import reach_behind
-from proxy.features.topology_hiding.b2bua_tags import call_replaced
 from proxy.registrar.layout import IN_DIALOG
-from proxy.registrar.lookup import Target, lookup, target_for
+from proxy.registrar.lookup import Target, is_sips, is_tls, lookup, target_for
 from proxy.registrar.methods import ALL_METHODS
+from proxy.sip.address import Address
 from proxy.sip.header_ids import REPLACES, ROUTE
 from proxy.sip.headers import parse_name_addr
 from proxy.sip.message import Message
+from proxy.sip.references import parts_of_name
 from proxy.sip.uri import aor_key, parse_uri, uri_with
-
-FLOW_FAILED = 430  # RFC 5626 §11.6
 
 
 def target_within(relay: Relay) -> Target:
@@ -39,10 +39,10 @@ def target_within(relay: Relay) -> Target:
     """
     if not relay.routes() and not relay.message.to_tag:
         if relay.tokens:
-            target = target_for(relay.request_uri)
-            target.received = reach_behind(relay)
-            if target.received:
-                return phone_behind(relay, target)
+            for feature in relay.worker.features.find_target:
+                found = feature.find_target(relay)
+                if found is not None:
+                    return found
         return target_called(relay.worker, relay.message, relay.request_uri)
     target = target_for(relay.request_uri)
     if relay.message.to_tag:
@@ -75,15 +75,6 @@ def user_asked(relay: Relay) -> bytes:
     if dialog is None or not relay.message.to_tag or not is_joint(dialog.payload):
         return relay.message.to_addr.uri
     return string(dialog.payload, TO_URI if dialog.from_caller else FROM_URI)
-
-
-def phone_behind(relay: Relay, target: Target) -> Target:
-    """A phone that another registrar calls along our Path, by the connection that it has now."""
-    target.methods = ALL_METHODS  # as one that has registered here: no large request tries TCP
-    follow_phone(relay, target)
-    if not is_reachable(relay.worker, target):
-        raise Refused("Flow Failed", FLOW_FAILED)
-    return target
 
 
 def name_there(relay: Relay) -> bytes:
@@ -125,7 +116,7 @@ def side_replaced(worker: WorkerContext, replaces: bytes, request_uri: bytes) ->
     tracker = worker.dialogs
     if tracker is None:
         return None
-    call_id, own, other = call_replaced(worker.signer, replaces)
+    call_id, own, other = parts_of_name(topology_of(worker).restore_replaces(replaces))
     for caller_tag, callee_tag in ((other, own), (own, other)):
         dialog = tracker.open(key_of(call_id, caller_tag))
         if dialog is None:
@@ -146,3 +137,34 @@ def side_replaced(worker: WorkerContext, replaces: bytes, request_uri: bytes) ->
             target.received = reached_now(worker, aor, contact, reached)
             return target
     return None
+
+
+def ways_to(
+    worker: WorkerContext, request: Any, called: bytes, phones: list[Target]
+) -> list[Target]:
+    """How these phones are reached now: by their home, where that is another, or from here.
+
+    Who is called by a sips: URI only where nobody reads along.
+    """
+    if is_sips(called):
+        phones = [phone for phone in phones if is_private(phone)]
+    for feature in worker.features.select_contacts:
+        phones = feature.select_contacts(request, called, phones)
+    for feature in worker.features.can_wake:
+        if feature.can_wake(request.method):
+            return [each for each in phones if each.sleeper or is_reachable(worker, each)]
+    return reachable(worker, phones)
+
+
+def is_private(phone: Target) -> bool:
+    """Whether a phone is reached by TLS: by its own connection, or at its Contact."""
+    return is_tls(phone.received) or (is_sips(phone.uri) and not phone.received)
+
+
+def destination_status(relay: Relay, target: Target, address: Address, by_dns: bool) -> int:
+    """Return 0 if all features allow a request to go to an address, else a failure status."""
+    for feature in relay.worker.features.check_destination:
+        status = feature.check_destination(relay, target, address, by_dns)
+        if status:
+            return status
+    return 0

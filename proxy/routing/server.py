@@ -1,5 +1,5 @@
 """Released import path of `Server` and `every`; policies rely on it."""
 
-from proxy.core.runner import Server, every
+from proxy.api.server import Server, every
 
 __all__ = ["Server", "every"]

@@ -17,6 +17,7 @@ from proxy.sip.message import Message
 _RACK: Final = b"RAck", re.compile(rb"\d+\s+(\d{1,10})\s")
 _REFER: Final = b"Event", re.compile(rb"(?is)refer\s*(?:;.*?)??;\s*id\s*=\s*(\d{1,10})\s*(?:;|$)")
 NAMING: Final = {"PRACK": _RACK, "SUBSCRIBE": _REFER, "NOTIFY": _REFER}
+NAMED = re.compile(rb"(?i)\b(from|to|local|remote)(-tag\s*=\s*)([^;\s]+)")
 NAME_THEIR_OWN: Final = ("PRACK", "SUBSCRIBE")  # a request that has gone the way that they go
 
 
@@ -30,3 +31,10 @@ def shifted(request: Message, shift: Callable[[int], int]) -> dict[int, bytes]:
         if found and int(found[1]) <= CSEQ and 0 <= (number := shift(int(found[1]))) <= CSEQ:
             values[index] = b"%b%d%b" % (value[: found.start(1)], number, value[found.end(1) :])
     return values
+
+
+def parts_of_name(meant: bytes) -> tuple[bytes, bytes, bytes]:
+    """Split a Replaces value into its Call-ID, to-tag and from-tag (RFC 3891 §6.1)."""
+    call_id, _, named = meant.partition(b";")
+    tags = {found[1].lower(): found[3] for found in NAMED.finditer(named)}
+    return call_id, tags.get(b"to", b""), tags.get(b"from", b"")

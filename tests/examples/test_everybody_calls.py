@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from proxy.features.gateways.failover import Gateways
 from proxy.gateways.routes import Routes
 from tests.examples.transcript import EXAMPLES
 from workers.policy_kit import PolicyKit
@@ -33,7 +34,7 @@ class Rules:
     """Stands for the tables of dynamic routing: every number has the same carriers."""
 
     def __init__(self, kit: PolicyKit) -> None:
-        self.members = kit.world.worker.gateways.named("carriers").members
+        self.members = kit.world.worker.features[Gateways].named("carriers").members
 
     def group_of(self, user: str, host: str) -> int:
         return 0
@@ -52,7 +53,7 @@ def kit_of(policy: Path) -> PolicyKit:
     users = {"alice": "wonderland"} if policy.stem in ASKS_WHO_CALLS else None
     sets = {"carriers": CARRIERS, "media": CARRIERS}
     kit = PolicyKit(policy, users=users, profiles=["trunk"], gateways=sets)
-    kit.world.worker.gateways.router = Rules(kit)
+    kit.world.worker.features[Gateways].router = Rules(kit)
     if policy.stem in KNOWS_ADDRESSES:
         kit.add_address(1, OUTSIDE.partition(":")[0])
         kit.add_address(2, "192.0.2.0/24")

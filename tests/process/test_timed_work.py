@@ -15,7 +15,7 @@ pytestmark = pytest.mark.compiled
 
 POLICY = """
 import os
-from proxy.core.runner import every
+from proxy.api.server import every
 
 @every(1, tag="vip")
 async def tick(server):

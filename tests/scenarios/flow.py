@@ -67,6 +67,7 @@ from proxy.dialog.record import units_of
 from proxy.dialog.states import DialogState
 from proxy.dialog.sweep import Sweep
 from proxy.dialog.tracker import Tracker
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.uac.dialog_requests import OwnRequests
 from proxy.shm.cluster_page import ClusterPage
 from proxy.shm.flows import Flows, FlowTable
@@ -355,7 +356,7 @@ class Flow:
 
     def left(self) -> list[str]:
         servers, clients, timers = self.world.left()
-        calls = self.world.worker.calls
+        calls = self.world.worker.features.get(CallTracker)
         joints = None if calls is None else calls.joints
         kept = [] if joints is None else [joints.transfers, joints.questions, joints.home.hearers]
         moving = sum(map(len, kept))

@@ -13,6 +13,7 @@ import pytest
 
 from proxy.dialog.decoded import decode
 from proxy.dialog.layout import TIMED
+from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.sip.header_ids import (
     CONTACT,
     FROM,
@@ -298,7 +299,7 @@ def test_cancel_after_a_death(options: str, tmp_path: Path) -> None:
     """The worker that takes over has no INVITE, and does not show the caller all the same."""
     call = Call(tmp_path, options)
     call.run("invite alice bob cseq=70", "reply bob 180", "forget")
-    call.flow.world.worker.hides = True  # as its policy says
+    call.flow.world.worker.features[TopologyHiding].used_by_policy = True  # as its policy says
     call.expect(
         ("cancel alice", "bob <- CANCEL"),
         ("reply bob 200 CANCEL", "alice <- 200"),

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.limits.counters import BY_NAME
 from tests.recorded import recorded_row
 from tests.scenarios.flow import Flow, play
@@ -73,7 +74,7 @@ def test_scenario(path, tmp_path, request):
     assert flow.world.left() == (0, 0, 0)
     if not path.stem.startswith(("policy_raises", "policy_waits")):
         assert not [event for event in flow.world.log.events if event[0] == "error"]
-    if flow.world.worker.calls is not None:
+    if flow.world.worker.features.get(CallTracker) is not None:
         assert not flow.world.joints.questions | flow.world.joints.own_side.repeated
     flow.world.layer.outbox.clear()
     assert ours_in_garbage() == []

@@ -19,6 +19,7 @@ from proxy.dialog.record import units_of
 from proxy.dialog.replica import DialogCodec
 from proxy.dialog.rules import DialogRules
 from proxy.dialog.states import DialogState
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.registrar.lookup import target_for
 from proxy.shm.words import get_u32
 from proxy.sip.message import Message, parse
@@ -322,6 +323,6 @@ def test_who_takes_over_from_a_dead_node_goes_on_without_an_answer(tmp_path):
     bob.received.append(one.world.deliver(invite, ALICE)[0].message)
     one.world.deliver(bob.reply(180, "INVITE"), BOB)
     two.hear(one.news())
-    two.world.worker.calls.take_over(parse(invite))
+    two.world.worker.features[CallTracker].take_over(parse(invite))
     two.world.deliver(invite, ALICE)
     assert VOICEMAIL in {each.to for each in two.world.wait(10.5)}

@@ -23,8 +23,8 @@ from workers.settings.text_files import as_text
 if TYPE_CHECKING:
     from proxy.api.password_source import FindPassword
     from proxy.api.request import Policy
+    from proxy.api.server import Work
     from proxy.core.context import ReplyHandler
-    from proxy.core.runner import Work
 
 # To a handler that nothing runs: its script, the script's names, and the question how many.
 _IDLE_REFERENCES: Final = 3

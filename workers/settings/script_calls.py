@@ -14,8 +14,8 @@ from pathlib import Path
 from types import FunctionType
 from typing import Final, NamedTuple
 
+from proxy.api.server import Server
 from proxy.core.reply import Reply
-from proxy.core.runner import Server
 from proxy.routing.request import Request
 from workers.settings.policy_script import Script, source_of
 from workers.settings.script_modules import modules_of

@@ -19,7 +19,7 @@ from pathlib import Path
 from types import CodeType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from proxy.core.runner import Server
+from proxy.api.server import Server
 from proxy.dialog.profiles import UNDECLARED
 from proxy.errors import ConfigError
 from proxy.features.lookups.sql_query import Value, encode_change, encode_query

@@ -11,10 +11,14 @@ from typing import Any, Final
 from proxy.api.periodic_tasks import TimedWork
 from proxy.constants import TRANSPORTS
 from proxy.core.context import WorkerContext
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.lookups.http_lookup import PUSH_URL
 from proxy.features.media.anchoring import Anchoring
 from proxy.features.media.bencode import Value, decoded, encoded
+from proxy.features.media.hooks import install_media
 from proxy.features.media.relays import MediaEngines
+from proxy.features.policy_tools.ratelimit import Ratelimit
+from proxy.features.policy_tools.toolbox import Toolbox
 from proxy.features.push.wake_up import Waker
 from proxy.features.stored_requests.request_store import KeptRequests
 from proxy.limits.bounds import SCRIPT_TIMERS
@@ -66,20 +70,20 @@ def settle(
     worker = world.worker
     use_limits(config, worker)
     pipes = Pipes.create(None, PIPES, timing_of(config.ratelimit))
-    worker.pipes = pipes_of(config, pipes, worker.counters)
+    worker.features[Ratelimit] = pipes_of(config, pipes, worker.counters)
     files = {
         name: ScriptRecords.create(str(folder / f"{name}.table"), min(each.capacity, RECORDS))
         for name, each in config.tables.items()
     }
-    worker.toolbox.tables = tables_of(config, files, worker)
+    worker.features[Toolbox].tables = tables_of(config, files, worker)
     if not config.flood.bans:
-        worker.toolbox.bans = None
+        worker.features[Toolbox].bans = None
     table = LocationTable.create(str(folder / "waking.table"), WAITING)
-    worker.kept = KeptRequests(worker, table, os.getpid())
+    worker.features[KeptRequests] = KeptRequests(worker, table, os.getpid())
     if config.push.reached:
         web[PUSH_URL] = (200, b"")
-        worker.waker = Waker(worker, worker.kept)
-    if worker.calls is not None and (config.media.rtpengine or config.media.table):
+        worker.features[Waker] = Waker(worker, worker.features[KeptRequests])
+    if CallTracker in worker.features and (config.media.rtpengine or config.media.table):
         FakeEngines(world, config.media)
 
 
@@ -160,8 +164,8 @@ class FakeEngines:
         table = GatewayTable.create(None, sum(map(len, sets.values())))
         self._engines = MediaEngines(worker, table, self._answer, "kit")
         self._engines.use(gateways_in(sets, table))
-        worker.media = Anchoring(worker, self._engines)
-        worker.media.music = settings.music
+        install_media(worker, Anchoring(worker, self._engines))
+        worker.features[Anchoring].music = settings.music
 
     def _answer(self, engine: str, datagram: bytes) -> None:
         """What rtpengine says, at once."""

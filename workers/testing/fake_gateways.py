@@ -11,6 +11,7 @@ import orjson
 from proxy.dialog.profiles import GATEWAY
 from proxy.errors import SipherdError
 from proxy.features.gateways.addresses import GatewayAddresses
+from proxy.features.gateways.failover import Gateways
 from proxy.gateways import health
 from proxy.gateways.route_book import RouteBook
 from proxy.gateways.routes import ALWAYS, Router, Rule
@@ -20,7 +21,6 @@ from workers.runtime.gateways import GatewaySource, gateways_from, rules_from, s
 from workers.settings.gateways import GatewaySetSettings
 
 if TYPE_CHECKING:
-    from proxy.features.gateways.failover import Gateways
     from workers.testing.fake_worker import FakeWorker
 
 ELSEWHERE: Final = 2  # the node that has the calls which a test gives to a gateway
@@ -41,7 +41,7 @@ class FakeGateways:
         checked = {name: GatewaySetSettings.model_validate(each) for name, each in sets.items()}
         source = GatewaySource(Path(), self._table)
         source.look(checked)
-        world.worker.gateways = gateways = gateways_from(source, self._table, lambda: 0.0)
+        world.worker.features[Gateways] = gateways = gateways_from(source, self._table, lambda: 0.0)
         gateways.take_patience(checked)
         take_names(world.worker, source.groups)
         if routes:
@@ -62,7 +62,7 @@ class FakeGateways:
             self._fill(name, calls)
 
     def _fill(self, name: str, calls: int) -> None:
-        self._world.worker.gateways.loads.clear()
+        self._world.worker.features[Gateways].loads.clear()
         tracker = self._world.worker.dialogs
         if tracker is None:
             raise SipherdError("calls are counted with profiles=[...] only")

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from proxy.api.worker import apply_policy_traits, create_worker_context
 from proxy.constants import TRANSPORTS
 from proxy.core.context import WorkerContext
 from proxy.core.local_names import Identity
@@ -149,7 +150,7 @@ class FakeWorker:
         several = len(self.listeners) > 1
         ways = self.ways if several else None
         identity = Identity(self.listeners, self.domains, self.streams, self.advertised, ways)
-        self.worker = WorkerContext(
+        self.worker = create_worker_context(
             self.layer,
             Signer(SECRET),
             identity,
@@ -160,14 +161,17 @@ class FakeWorker:
             self.resolve,
             181.0,
         )
-        self.worker.pipes = Ratelimit(self.pipes, self.declared, "TAILDROP", self.counters)
+        self.worker.features[Ratelimit] = Ratelimit(
+            self.pipes, self.declared, "TAILDROP", self.counters
+        )
         if self.dialogs is not None:
             tracker = self.tracker(self.dialogs, self.worker)
             tracker.subscriptions = Subscriptions(self.watchers, self.worker.clock)
             track(self.worker, tracker)
             self.joints = join_calls(self.worker, tracker)
-        self.worker.on_reply = self.script.on_reply
-        self.worker.hides, self.worker.transfers = self.script.hides, self.script.transfers
+        apply_policy_traits(
+            self.worker, self.script.on_reply, self.script.hides, self.script.transfers
+        )
         self.worker.trying_after = self.trying_after
         self.cores.append(ProxyCore(self.worker, self.script.on_request))
         self.core.renames = self.script.renames

@@ -33,6 +33,7 @@ from proxy.api.password_source import PolicyPasswords
 from proxy.constants import SIP_PORT, TRANSPORTS, UDP
 from proxy.core.pending import Pending
 from proxy.errors import BadMessage, SipherdError
+from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.nonce import Nonces
 from proxy.features.auth.result_cache import AnswerCache
@@ -40,6 +41,7 @@ from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.auth.user_queries import ALIAS, SUBSCRIBER
 from proxy.features.lookups.http_lookup import UNREACHABLE, HttpAnswer, HttpLookup, Lookups, failed
 from proxy.features.lookups.sql_query import SqlQueries, decode_query
+from proxy.features.policy_tools.toolbox import Toolbox
 from proxy.limits.bounds import SQL_ROWS
 from proxy.shm.answer_table import AnswerTable
 from proxy.shm.nonce_table import NonceTable
@@ -153,15 +155,15 @@ def guard(world: FakeWorker, users: Users, config: Config, folder: Path) -> None
     worker = world.worker
     table = AnswerTable.create(str(folder / "answers.table"), TABLE_ENTRIES)
     answers = AnswerCache(table, ttl=600, negative_ttl=30, stale_seconds=86_400)
-    worker.toolbox.find_password = world.script.find_password
+    worker.features[Toolbox].find_password = world.script.find_password
     ask = PolicyPasswords(worker, users.ask).ask
-    worker.user_lookup = UserLookup(worker, answers, ask, lambda key: None)
+    worker.features[UserLookup] = UserLookup(worker, answers, ask, lambda key: None)
     lifetime_ms = settings.nonce_lifetime * 1_000
-    worker.authentication = Authentication(
+    worker.features[Authentication] = Authentication(
         authentication_rules_of(config, worker.identity.host),
         Nonces(SECRET, 1, lifetime_ms=lifetime_ms, binds_source=settings.bind_source),
         NonceTable.create(None, TABLE_ENTRIES, lifetime_ms, WALL_MS - lifetime_ms),
-        worker.user_lookup,
+        worker.features[UserLookup],
     )
 
 
@@ -291,14 +293,14 @@ class PolicyKit:
         self._addresses: list[list[bytes | None]] = []
         self._rules: list[list[bytes | None]] = []
         self.web = Web()
-        self.world.worker.lookups = self.web
+        features = self.world.worker.features
+        features[Lookups] = self.web
         self.database = FakeDatabase()
-        self.world.worker.database = SqlQueries(self.database.ask, self.world.worker.counters)
+        features[SqlQueries] = SqlQueries(self.database.ask, self.world.worker.counters)
         self.banned = FakeBans()
-        self.world.worker.toolbox.bans = self.banned
         self._figures = FakeFigures(None if settings is None else config.metrics.counters)
-        self.world.worker.toolbox.figures = self._figures
-        self.world.worker.toolbox.tables = AnyTables(self.world.worker, folder)
+        features[Toolbox].bans, features[Toolbox].figures = self.banned, self._figures
+        features[Toolbox].tables = AnyTables(self.world.worker, folder)
         if settings is not None:
             settle(config, self.world, folder, self.web.answers)
         run_by_the_clock(self.world)
@@ -331,7 +333,7 @@ class PolicyKit:
         bits = mask or ("128" if ":" in ip else "32")
         row = [str(group), ip, bits, str(port), "any", None, info]
         self._addresses.append([None if each is None else each.encode() for each in row])
-        self.world.worker.addresses.replace(self._addresses)
+        self.world.worker.features[AddressGroups].replace(self._addresses)
 
     def add_rule(
         self, match: str, replacement: str = "", *, plan: int = 1, attrs: str = ""
@@ -339,7 +341,7 @@ class PolicyKit:
         """A row of the table `dialplan`: an expression, and what becomes of what it takes apart."""
         row = [str(plan), "0", "1", match, "0", match, replacement, None, "0", attrs]
         self._rules.append([None if each is None else each.encode() for each in row])
-        self.world.worker.toolbox.dialplan.replace(self._rules)
+        self.world.worker.features[Toolbox].dialplan.replace(self._rules)
 
     def gateway(
         self,

@@ -24,6 +24,7 @@ from proxy.features.auth.nonce import Nonces
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.auth.user_queries import ALIAS, SUBSCRIBER, URIS, Field
 from proxy.features.policy_tools.dialplan import Dialplan
+from proxy.features.policy_tools.toolbox import Toolbox
 from proxy.shm.row_page import Row, packed, unpacked
 from proxy.storage.kinds import Kind, Status
 from proxy.transaction.timers import Timed
@@ -101,7 +102,7 @@ class Lists:
         Where the policy finds the passwords, the table need not exist.
         """
         self.look_at = self.worker.now + HASHES_SECONDS
-        auth = self.worker.authentication
+        auth = self.worker.features.get(Authentication)
         if auth is not None and auth.asks_policy:
             self.has_looked = True
             return
@@ -123,8 +124,8 @@ class Lists:
 
     def offer(self) -> None:
         """Let phones be offered what the database has said last."""
-        if self.hashes is not None and self.worker.authentication is not None:
-            self.worker.authentication.offer(self.hashes)
+        if self.hashes is not None and Authentication in self.worker.features:
+            self.worker.features[Authentication].offer(self.hashes)
 
     def refresh(self) -> None:
         """Take over what somebody has published."""
@@ -197,9 +198,9 @@ class Lists:
             self.worker.identity.domains.replace(rows)
             self.worker.registrar.rules.domains.replace(rows)
         elif hash(data) != self.taken.get(number):
-            rules: AddressGroups | Dialplan = self.worker.toolbox.dialplan
+            rules: AddressGroups | Dialplan = self.worker.features[Toolbox].dialplan
             if number == ADDRESSES:
-                rules = self.worker.addresses
+                rules = self.worker.features[AddressGroups]
             self.being_taken.add(number)
             yield from rules.replacing(unpacked(data))
             self.being_taken.discard(number)
@@ -267,12 +268,16 @@ def access_of(child: Child, worker: WorkerContext, ask: AskStorage) -> Lists | N
         ask(KINDS[kind], fields, pending)
 
     ask_policy = PolicyPasswords(worker, ask_kind).ask
-    worker.user_lookup = UserLookup(worker, answers, ask_policy, partial(tell_others, child))
+    worker.features[UserLookup] = UserLookup(
+        worker, answers, ask_policy, partial(tell_others, child)
+    )
     if tables.nonces is not None:
         rules, nonces = rules_of(child), nonces_of(child, settings)
-        worker.authentication = Authentication(rules, nonces, tables.nonces, worker.user_lookup)
+        worker.features[Authentication] = Authentication(
+            rules, nonces, tables.nonces, worker.features[UserLookup]
+        )
     lists = Lists(child, tables, worker, ask)
-    worker.internal_messages[int(InternalMessage.CREDENTIALS)] = worker.user_lookup.told
+    worker.internal_messages[int(InternalMessage.CREDENTIALS)] = worker.features[UserLookup].told
     worker.internal_messages[int(InternalMessage.RELOAD_LIST)] = lambda data: lists.load(data[0])
     lists.refresh()
     return lists
@@ -283,14 +288,14 @@ def use_rules(child: Child, worker: WorkerContext) -> None:
     tables, settings = child.tables.access, child.config.auth
     if tables is None:
         return
-    users, known = worker.user_lookup, worker.authentication
+    users, known = worker.features.get(UserLookup), worker.features.get(Authentication)
     assert users is not None
     users.answers = answers_of(settings, tables)
     if known is None:
         return
     nonces = known.nonces
     nonces.lifetime_ms, nonces.binds_source = settings.nonce_lifetime * 1_000, settings.bind_source
-    worker.authentication = Authentication(rules_of(child), nonces, known.used, users)
+    worker.features[Authentication] = Authentication(rules_of(child), nonces, known.used, users)
 
 
 def nonces_of(child: Child, settings: AuthSettings) -> Nonces:

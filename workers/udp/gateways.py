@@ -5,6 +5,7 @@ from __future__ import annotations
 from proxy.cluster.destinations import Destinations
 from proxy.core.context import WorkerContext
 from proxy.features.gateways.addresses import GatewayAddresses
+from proxy.features.gateways.failover import Gateways
 from proxy.features.gateways.health_check import Prober
 from proxy.features.gateways.registration import GatewayRegistration, Registering
 from workers.runtime.child import Child
@@ -50,7 +51,7 @@ class GatewayFollower:
         table, config = self._child.tables.gateways, self._child.config
         is_new = self._source.look(config.gateways)
         if is_new:
-            self._worker.gateways = gateways = gateways_from(self._source, table)
+            self._worker.features[Gateways] = gateways = gateways_from(self._source, table)
             gateways.take_patience(config.gateways)
             switch(self._source, table, self._known)
             self._addresses.look()  # their addresses are protected from the first request on

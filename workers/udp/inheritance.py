@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from proxy.features.b2bua.resume import resume
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.stored_requests.request_store import KeptRequests, Row
 from proxy.registrar.expire import ExpiryHorizon, alone
 from proxy.sip.message import parse
@@ -32,8 +33,8 @@ class Inheritance:
         self.tag = child.config.location.sharing_tag.encode()
         self.tags = 0 if self.cluster is None else self.cluster.tag_changes()
         self.swept_at = 0.0
-        if core.worker.calls is not None:
-            core.worker.calls.joints.resume = partial(resume, core)
+        if CallTracker in core.worker.features:
+            core.worker.features[CallTracker].joints.resume = partial(resume, core)
 
     def tick(self) -> None:
         """Once a second: see whether this node acts for more than before."""
@@ -55,9 +56,9 @@ class Inheritance:
             for row in self.kept.rows()
             if self._is_left(row) and owner_of(child, call_id_hash(row.data)) == child.index
         ]
-        if worker.calls is not None:
+        if CallTracker in worker.features:
             for row in left:
-                worker.calls.take_over(parse(row.data))
+                worker.features[CallTracker].take_over(parse(row.data))
         # without a time: they have not been received once more
         self.core.receive_batch([(row.listener, row.sockaddr, 0, row.data) for row in left])
 

@@ -18,6 +18,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
+from proxy.features.sql_location.delayed_responses import DelayedAnswers
 from proxy.limits.counters import REFUSED_STOPPING
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
 from proxy.transaction.states import State
@@ -182,7 +183,8 @@ class Lifecycle:
         When the server stops, the next start or another node takes what has none for seconds.
         """
         worker = self.worker
-        parked = len(worker.delayed_answers.queue) if worker.delayed_answers is not None else 0
+        delayed = worker.features.get(DelayedAnswers)
+        parked = 0 if delayed is None else len(delayed.queue)
         waits = not self.places.stopping or worker.now - self.refused_at < OPEN_S
         return worker.pendings.open + parked + (worker.layer.unfinished() if waits else 0)
 

@@ -12,6 +12,7 @@ from proxy.cluster.destinations import Destinations
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_core import ProxyCore
 from proxy.features.media.anchoring import Anchoring
+from proxy.features.media.hooks import install_media
 from proxy.features.media.relays import MediaEngines
 from proxy.limits.bounds import DATAGRAM_BYTES
 from proxy.shm.gateway_table import DISABLED
@@ -82,7 +83,8 @@ class EngineFollower:
         self._known = Destinations(child.tables.destinations, child.config.node.id, worker.clock)
         name = f"{child.config.node.id:x}.{os.getpid():x}.{time.time_ns():x}"
         self._engines = MediaEngines(worker, self._table, sockets.send, name)
-        self._media = worker.media = Anchoring(worker, self._engines)
+        self._media = Anchoring(worker, self._engines)
+        install_media(worker, self._media)
 
     def use(self, sets: EngineSets, music: str) -> None:
         """Bring new calls to these from now on, and play this file to who waits."""

@@ -14,14 +14,17 @@ from contextlib import suppress
 from functools import partial
 
 from proxy.api.periodic_tasks import TimedWork
+from proxy.api.worker import create_worker_context
 from proxy.constants import TCP, TRANSPORTS, UDP
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.large_requests import LargeRequests
 from proxy.core.proxy_core import ProxyCore
 from proxy.core.signing.signer import Signer
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.home_nodes.forwarding import Homes
 from proxy.features.lookups.http_lookup import Lookups
 from proxy.features.lookups.sql_query import SqlQueries
+from proxy.features.media.anchoring import Anchoring
 from proxy.features.push.wake_up import Waker
 from proxy.features.sql_location.delayed_responses import DelayedAnswers
 from proxy.features.sql_location.sql_only import SqlOnlyClient
@@ -89,7 +92,7 @@ class UdpWorker:
         limits = child.config.limits
         timers = TimerConfig(timer_c=float(limits.timer_c_seconds))
         self.layer = TransactionLayer(timers, limits.transactions)
-        self.worker = WorkerContext(
+        self.worker = create_worker_context(
             self.layer,
             Signer(child.secret),
             revision.identity,
@@ -103,7 +106,7 @@ class UdpWorker:
         self.state_log = track_calls(child, self.worker)
         self.worker.hand_over = dispatch.hand_over
         if child.lookups is not None:
-            self.worker.lookups = lookups_of(child, child.lookups, self.worker)
+            self.worker.features[Lookups] = lookups_of(child, child.lookups, self.worker)
         self.script = revision.script
         self.old_scripts: list[Script] = []
         self.loop = EventLoop(
@@ -153,19 +156,19 @@ class UdpWorker:
         """What has media engines carry the media of calls."""
         self.engine_sockets = EngineSockets(self.watch)
         self.engines: EngineFollower | None = None
-        if self.worker.calls is not None:
+        if CallTracker in self.worker.features:
             self.engines = EngineFollower(self.child, self.worker, self.engine_sockets)
             self.loop.each_second.append(self.engines.look)
 
     def reach_phones(self) -> None:
         """What keeps phones reachable: pings through NATs, and connections if there are any."""
         self.loop.waits.append(NatPinger(self.child, self.worker, self.loop).tick)
-        self.worker.homes = homes_of(self.child, self.worker.signer)
-        self.kept = self.worker.kept = KeptRequests(
+        self.worker.features[Homes] = homes_of(self.child, self.worker.signer)
+        self.kept = self.worker.features[KeptRequests] = KeptRequests(
             self.worker, self.child.tables.waking, os.getpid()
         )
         if self.child.config.push.reached:
-            self.worker.waker = Waker(self.worker, self.kept)
+            self.worker.features[Waker] = Waker(self.worker, self.kept)
         streams = self.child.streams
         if streams is not None:
             self.worker.flows = streams.flows
@@ -180,7 +183,7 @@ class UdpWorker:
         """What asks the database, or waits for it, if the configuration wants that."""
         child, worker, loop = self.child, self.worker, self.loop
         self.questions = StorageClient(child, worker, os.getpid() << 16)
-        worker.database = SqlQueries(self.questions.ask, worker.counters)
+        worker.features[SqlQueries] = SqlQueries(self.questions.ask, worker.counters)
         remote = remote_of(child, worker, self.questions)
         if remote is not None:
             loop.waits.append(remote.expire)
@@ -271,13 +274,13 @@ class UdpWorker:
     def rest_s(self) -> float:
         """How long it may sleep when nothing comes: longer while nobody waits for its clock."""
         worker, config = self.worker, self.child.config
-        table, delayed = worker.registrar.table, worker.delayed_answers
+        table, delayed = worker.registrar.table, worker.features.get(DelayedAnswers)
         is_busy = (
             worker.now - self.loop.heard_at < CALM_SECONDS
             or self.lifecycle.order is not WorkerCommand.SERVE
             or worker.pendings.open
             or self.resolver.running
-            or worker.remote is not None
+            or SqlOnlyClient in worker.features
             or (delayed is not None and delayed.queue)
             or (worker.dialogs is not None and worker.dialogs.store.owed)
             or (config.nat.ping and table.count)
@@ -289,7 +292,7 @@ class UdpWorker:
     def hear(self, fd: int, events: int) -> None:
         """A name server or a media engine has something for us."""
         self.worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
-        media = self.worker.media
+        media = self.worker.features.get(Anchoring)
         if media is not None and fd in self.engine_sockets.by_descriptor:
             self.engine_sockets.receive(fd, media, self.loop.core)
         else:
@@ -430,7 +433,7 @@ def remote_of(
     if child.config.storage.mode != SQL_ONLY:
         return None
     remote = SqlOnlyClient(worker, questions.ask, retry_after(child))
-    worker.remote = remote
+    worker.features[SqlOnlyClient] = remote
     return remote
 
 
@@ -449,7 +452,7 @@ def parking_of(child: Child, worker: WorkerContext) -> DelayedAnswers | None:
         worker.clock,
         Refusals(child.tables.refusals),
     )
-    worker.delayed_answers = delayed_answers
+    worker.features[DelayedAnswers] = delayed_answers
     worker.internal_messages[int(InternalMessage.DURABLE)] = delayed_answers.release
     return delayed_answers
 

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from proxy.api.worker import apply_policy_traits
 from proxy.core.local_names import Identity
+from proxy.features.policy_tools.ratelimit import Ratelimit
+from proxy.features.policy_tools.toolbox import Toolbox
+from proxy.features.toll_fraud.protected import ProtectedAddresses
 from proxy.limits.counters import FLOOD_DISPLACED, FLOOD_STOPPED
 from proxy.shm.figures import Figures
 from proxy.shm.flood_guard import FloodGuard
@@ -40,21 +44,18 @@ class Revision:
     def hold(self, worker: WorkerContext, loop: EventLoop) -> None:
         """Put it all in its place. Only what has to wait for something is left to the worker."""
         child, config = self.child, self.child.config
-        worker.identity, worker.registrar.rules, worker.pipes = (
-            self.identity,
-            self.rules,
-            self.pipes,
-        )
-        worker.on_reply = self.script.on_reply
-        worker.hides, worker.transfers = self.script.hides, self.script.transfers
-        worker.protected.set_peers(peer_hosts(child))
+        worker.identity, worker.registrar.rules = self.identity, self.rules
+        worker.features[Ratelimit] = self.pipes
+        apply_policy_traits(worker, self.script.on_reply, self.script.hides, self.script.transfers)
+        worker.features[ProtectedAddresses].set_peers(peer_hosts(child))
         use_limits(config, worker)
         worker.shedder.use_rules(overload_rules(config))
-        worker.toolbox.find_password = self.script.find_password
-        worker.toolbox.owns = loop.dispatch.owns
-        worker.toolbox.bans = self.bans
-        worker.toolbox.figures = Figures(child.tables.figures, config.metrics.counters)
-        worker.toolbox.tables = tables_of(config, child.tables.scripts, worker)
+        toolbox = worker.features[Toolbox]
+        toolbox.find_password = self.script.find_password
+        toolbox.owns = loop.dispatch.owns
+        toolbox.bans = self.bans
+        toolbox.figures = Figures(child.tables.figures, config.metrics.counters)
+        toolbox.tables = tables_of(config, child.tables.scripts, worker)
         loop.use_guard(self.guard)
         siblings = siblings_of(child, worker, loop.sockets[0].siblings)
         for sock in loop.sockets:

@@ -25,6 +25,7 @@ from proxy.dialog.states import DialogState
 from proxy.errors import SipherdError
 from proxy.features.stored_requests.request_store import key_of
 from proxy.features.topology_hiding.b2bua_tags import party_of
+from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.features.topology_hiding.requests import uncovered
 from proxy.limits.counters import INBOX_FULL
 from proxy.shm.words import get_u16, get_u32
@@ -126,7 +127,11 @@ class Siblings:
         """Which node a request goes to; 0: any may take it; UNTOLD: we shall hear of its call."""
         try:
             node = self.creator_of(request) if request.startswith(SET_UP) else 0
-            if node == 0 and self.worker.hides and self.is_unheard(request):
+            if (
+                node == 0
+                and self.worker.features[TopologyHiding].used_by_policy
+                and self.is_unheard(request)
+            ):
                 return UNTOLD
         except SipherdError:  # the core says what is wrong; here it would end the worker
             node = 0

@@ -12,6 +12,10 @@ from fnmatch import fnmatchcase
 from ipaddress import IPv4Address, ip_address, ip_network
 from typing import NamedTuple
 
+from proxy.core.hooks import Feature
+from proxy.core.request import ServerRequest
+from proxy.sip.address import Address
+
 ANY_GROUP = 0
 ANY_PORT = 0
 ANY_PROTO = "any"
@@ -34,7 +38,7 @@ class AddressRow(NamedTuple):
     context_info: str
 
 
-class AddressGroups:
+class AddressGroups(Feature):
     """All entries, by prefix."""
 
     def __init__(self) -> None:
@@ -43,6 +47,10 @@ class AddressGroups:
         self.mistakes: list[str] = []  # what is wrong with the first of those
         # (version, prefix length) -> network number -> entries; longest prefixes first
         self._prefixes: list[tuple[int, int, dict[int, list[AddressRow]]]] = []
+
+    def is_trusted(self, address: Address) -> bool:
+        """Return True if the address is in any group."""
+        return self.group_of(address.host.decode(), address.port) >= 0
 
     def replace(self, rows: Iterable[Row]) -> None:
         """Rows of grp, ip, mask, port, proto, pattern, context_info; unusable ones are counted."""
@@ -156,3 +164,11 @@ def _within(text: str, usual: int, column: str, most: int) -> int:
     if text.isdecimal() and int(text) <= most:
         return int(text)
     raise ValueError(f"{column} {text!r} is no number from 0 to {most}")
+
+
+def source_group(request: ServerRequest) -> int:
+    """Return the address group of a request's source; -1 if none, or if a user forwards it."""
+    if request.forwarder is not None:
+        return -1
+    groups = request.worker.features[AddressGroups]
+    return groups.group_of(request.source.host.decode(), request.source.port)

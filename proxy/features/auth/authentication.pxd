@@ -1,4 +1,7 @@
 cimport cython
+from proxy.core.hooks cimport Feature
+from proxy.core.user cimport User
+from proxy.sip.address cimport Address
 from proxy.registrar.domains cimport Domains
 from proxy.features.auth.result_cache cimport CachedAnswer
 from proxy.features.auth.user_queries cimport AliasQuestion, SubscriberQuestion, UrisQuestion
@@ -22,13 +25,6 @@ cdef tuple HASH_OF
 
 
 @cython.final
-cdef class User:
-    cdef readonly bytes name
-    cdef readonly bytes realm
-    cdef readonly bytes domain
-
-
-@cython.final
 cdef class AuthenticationRules:
     cdef readonly tuple algorithms
     cdef readonly bytes realm, default_realm, qop
@@ -36,8 +32,7 @@ cdef class AuthenticationRules:
     cdef readonly bint use_domain, calculate_ha1, check_uri, allow_rfc2069
 
 
-@cython.final
-cdef class Authentication:
+cdef class Authentication(Feature):
     cdef readonly AuthenticationRules rules
     cdef readonly Nonces nonces
     cdef readonly NonceTable used
@@ -46,6 +41,10 @@ cdef class Authentication:
     cdef public object usual
     cdef readonly tuple offered
 
+    cpdef bint serves_realm(self, bytes realm) except -1
+    @cython.locals(index=int, given=Credentials, made_ms="long long")
+    cpdef bint is_challenge_response(
+        self, Message request, Address source, long long now_ms) except -1
     @cython.locals(domains=Domains)
     cpdef bytes realm_of(self, ServerRequest request, Uri uri)
     @cython.locals(domains=Domains)

@@ -11,8 +11,10 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from proxy.core.hooks import Feature
 from proxy.core.privacy import caller_of, is_nobody
 from proxy.core.request import ServerRequest
+from proxy.core.user import User
 from proxy.dialog.refusers import DATABASE, OTHER_USER, PASSWORD
 from proxy.errors import BadMessage, LockTimeout
 from proxy.features.auth.nonce import Nonces, serial_of
@@ -20,6 +22,7 @@ from proxy.features.auth.result_cache import FOUND, CachedAnswer
 from proxy.features.auth.subscriber import ha1_in, has_ha1
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.auth.user_queries import AliasQuestion, SubscriberQuestion, UrisQuestion
+from proxy.features.policy_tools.toolbox import Toolbox
 from proxy.limits import bounds
 from proxy.limits.counters import (
     AUTH_ACCEPTED,
@@ -35,6 +38,7 @@ from proxy.limits.counters import (
     NONCES_EVICTED,
 )
 from proxy.shm.nonce_table import ACCEPTED, EVICTING, NonceTable
+from proxy.sip.address import Address
 from proxy.sip.credentials import Credentials, parse_credentials
 from proxy.sip.digest import Verifier, challenge
 from proxy.sip.digest_algorithms import HASH_OF, MD5, STRENGTH
@@ -46,25 +50,6 @@ RETRY_AFTER = b"Retry-After: 5\r\n"
 CREDENTIALS = bounds.CREDENTIALS
 # baresip before 3.12 (Debian 12 has 1.0) and PJSIP before 2.11, by their User-Agent.
 MD5_ALONE = re.compile(rb"baresip v([0-2]|3\.(\d|1[01]))\.|PJSUA v([01]\.|2\.(\d|10)(\D|$))")
-
-
-class User:
-    """Somebody who has shown that they know a password."""
-
-    __slots__ = ("domain", "name", "realm")
-
-    def __init__(self, name: bytes, realm: bytes, domain: bytes = b"") -> None:
-        self.name = name
-        self.realm = realm
-        self.domain = domain or realm
-
-    @property
-    def aor(self) -> bytes:
-        """user@domain."""
-        return self.name + b"@" + self.domain
-
-    def __repr__(self) -> str:
-        return f"User({self.aor!r})"
 
 
 class AuthenticationRules:
@@ -93,7 +78,7 @@ class AuthenticationRules:
         self.allow_rfc2069 = allow_rfc2069
 
 
-class Authentication:
+class Authentication(Feature):
     """What one worker needs to authenticate."""
 
     def __init__(
@@ -106,6 +91,22 @@ class Authentication:
         self.verifier = Verifier()
         self.usual: Any = None  # the short way of usual_digest.pyx
         self.offered = rules.algorithms  # those for which any user has a hash
+
+    def serves_realm(self, realm: bytes) -> bool:
+        """Return True for the configured realm."""
+        return self.rules.realm == realm
+
+    def is_challenge_response(self, request: Message, source: Address, now_ms: int) -> bool:
+        """Return True if the first credentials carry a fresh nonce that this cluster issued.
+
+        The realm is taken from the credentials, because the nonce is valid only for its realm.
+        """
+        index = request.first_of(AUTHORIZATION)
+        given = parse_credentials(request.value(index)) if index >= 0 else None
+        if given is None:
+            return False
+        made_ms = self.nonces.issued_ms(given.nonce, given.realm, given.algorithm, source.host)
+        return made_ms > 0 and bool(self.nonces.is_fresh(made_ms, now_ms))
 
     # -- realm, credentials, challenge ----------------------------------------------------------
 
@@ -194,7 +195,7 @@ class Authentication:
     @property
     def asks_policy(self) -> bool:
         """Whether the policy finds the passwords; it gives all hashes."""
-        return self.user_lookup.worker.toolbox.find_password is not None
+        return self.user_lookup.worker.features[Toolbox].find_password is not None
 
     def offer(self, hashes: tuple[bool, bool, bool]) -> None:
         """Offer only algorithms for which some user has a hash, by the numbers of HASHES."""
@@ -309,8 +310,9 @@ class Authentication:
         answer = self.kept(given, domain)
         request.refuser = PASSWORD
         if not self.lacks(answer, given):
-            if request.worker.toolbox.bans is not None:
-                request.worker.toolbox.bans.note_wrong_password(request.source.host.decode())
+            bans = request.worker.features[Toolbox].bans
+            if bans is not None:
+                bans.note_wrong_password(request.source.host.decode())
             request.worker.log.warning(
                 "login refused",
                 source=request.source.host,

@@ -3,7 +3,8 @@
 cimport cython
 
 from proxy.features.auth.result_cache cimport AnswerCache
-from proxy.features.auth.authentication cimport Authentication, User
+from proxy.core.user cimport User
+from proxy.features.auth.authentication cimport Authentication
 from proxy.core.request cimport ServerRequest
 from proxy.core.context cimport WorkerContext
 from proxy.sip.grammar cimport Bytes

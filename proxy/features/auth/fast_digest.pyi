@@ -1,4 +1,5 @@
 from proxy.core.request import ServerRequest
-from proxy.features.auth.authentication import Authentication, User
+from proxy.core.user import User
+from proxy.features.auth.authentication import Authentication
 
 def usual_user(request: ServerRequest, auth: Authentication) -> User | None: ...

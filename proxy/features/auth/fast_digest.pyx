@@ -12,7 +12,8 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes
 from libc.string cimport memcmp, memcpy
 
 from proxy.features.auth.result_cache cimport AnswerCache
-from proxy.features.auth.authentication cimport Authentication, User
+from proxy.core.user cimport User
+from proxy.features.auth.authentication cimport Authentication
 from proxy.features.auth.nonce cimport Nonces
 from proxy.core.signing.signer cimport has_digits
 from proxy.core.request cimport ServerRequest

@@ -8,13 +8,14 @@ from typing import Any, NamedTuple
 from proxy.constants import INTERNAL_LISTENER, LOOK_MESSAGE, reason_phrase
 from proxy.core.client_request import ignore
 from proxy.core.context import WorkerContext
+from proxy.dialog.bridged import bridged_dialog
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.due import next_due
-from proxy.dialog.joint import End, Plan, is_own_leg, joint_in, keep_plan, last_sent
+from proxy.dialog.joint import End, Plan, is_own_leg, keep_plan, last_sent
 from proxy.dialog.layout import LEG_TAG
 from proxy.dialog.numbering import take_number
-from proxy.dialog.record import find_leg, leg_string
+from proxy.dialog.record import leg_string
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import Tracker
 from proxy.dialog.within import Content, request_within
@@ -79,18 +80,7 @@ class MovedCalls:
 
     def partner(self, dialog: Dialog) -> Dialog | None:
         """The other call, as if who has spoken in this one had spoken there from its open end."""
-        joint = joint_in(dialog.payload)
-        end = None if joint is None else joint.partner
-        if end is None:
-            return None
-        found = self.open(end.key)
-        if found is None or found.did != end.did:
-            return None
-        leg = find_leg(found.payload, end.tag)
-        if leg < 0:
-            return None
-        found.leg, found.from_caller = leg, end.is_caller
-        return found
+        return bridged_dialog(self.tracker, dialog)
 
     def tell(self, key: bytes) -> None:
         """Have the worker that a call belongs to look at it."""

@@ -17,6 +17,7 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.joint import AGREEING, MOVING, OFFERING, plan_in
 from proxy.dialog.layout import LEG_TAG
 from proxy.dialog.record import leg_string
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchoring import Anchoring, GoOn, caller_of, is_anchored, session_of
 from proxy.sip.address import Address, address_of, address_reached
 from proxy.sip.description import description_of, with_description
@@ -57,8 +58,7 @@ def address_at(reach: bytes) -> Address | None:
 
 def newcomer(worker: WorkerContext, dialog: Dialog) -> Dialog | None:
     """The call of who is about to talk to somebody in this one."""
-    assert worker.calls is not None
-    joints = worker.calls.joints
+    joints = worker.features[CallTracker].joints
     for each in (dialog, joints.partner(dialog)):
         plan = None if each is None else plan_in(each.payload)
         if plan is not None and plan.step in BRINGING:
@@ -76,7 +76,7 @@ def pass_engine(
     receiver: Address | None = None,
 ) -> None:
     """The same, for a description that comes from the call `source`, if that is another."""
-    media = worker.media if is_carried(dialog) else None
+    media = worker.features.get(Anchoring) if is_carried(dialog) else None
     is_exact = source is not None and is_carried(source)
     if media is None or not media.describe(
         dialog, message, lambda seen: go_on(seen or message), receiver, is_exact=is_exact

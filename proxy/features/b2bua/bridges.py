@@ -46,7 +46,9 @@ from proxy.features.b2bua.local_leg import is_ours
 from proxy.features.b2bua.parking import call_for, look_after
 from proxy.features.b2bua.reinvite import Refresh, note_answer
 from proxy.features.b2bua.transfer import Transfer, hung_up_by
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.cseq import renumber
+from proxy.features.media.anchoring import Anchoring
 from proxy.features.topology_hiding.b2bua_tags import as_meant
 from proxy.features.topology_hiding.call_ids import call_id_meant
 from proxy.features.topology_hiding.session_timers import note_told
@@ -235,7 +237,11 @@ class Joints(MovedCalls):
 
         `dialog` is that of who speaks, or the other one as if its open end had spoken.
         """
-        media, joint, other = self.worker.media, joint_in(dialog.payload), self.partner(dialog)
+        media, joint, other = (
+            self.worker.features.get(Anchoring),
+            joint_in(dialog.payload),
+            self.partner(dialog),
+        )
         if media is None or joint is None or other is None:
             return None
         if bool(joint.is_caller) != dialog.from_caller:
@@ -429,6 +435,6 @@ def in_vain(dialog: Dialog, request: Message) -> int:
 def join_calls(worker: WorkerContext, tracker: Tracker) -> Joints:
     """Let a worker that tracks calls move their ends."""
     joints = Joints(worker, tracker, OwnRequests(worker, tracker))
-    if worker.calls is not None:
-        worker.calls.joints = joints
+    if CallTracker in worker.features:
+        worker.features[CallTracker].joints = joints
     return joints

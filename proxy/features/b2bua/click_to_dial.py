@@ -12,19 +12,20 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from proxy.api.request import call_from
 from proxy.core.context import WorkerContext
+from proxy.core.proxy_request import call_from
+from proxy.core.user import User
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.joint import End, Plan, confirm, keep_plan, last_sent, leave_open, plan_in
 from proxy.dialog.steps import description_kept
-from proxy.features.auth.authentication import User
 from proxy.features.b2bua.attended_transfer import on_hold
 from proxy.features.b2bua.bridged_media import seen_by_engine, with_values
 from proxy.features.b2bua.bridges import Joints
 from proxy.features.b2bua.messages import within
 from proxy.features.b2bua.refer_handler import Accepted
 from proxy.features.b2bua.transfer import WATCH, Transfer
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.sip.address import address_of
 from proxy.sip.description import description_of
 from proxy.sip.header_ids import VIA
@@ -128,8 +129,7 @@ class Start(Transfer):
 def start(core: ProxyCore, dialog: Dialog, plan: Plan) -> None:
     """Call the first party, at the expense of whichever of both is a user of ours."""
     worker = core.worker
-    assert worker.calls is not None
-    joints: Joints = worker.calls.joints
+    joints: Joints = worker.features[CallTracker].joints
     wanted, here = parse(plan.refer), worker.identity.named(0, b"").partition(b";")[0]
     invite = with_values(wanted, {VIA: b"SIP/2.0/UDP %b;branch=%b" % (here, wanted.branch)})
     user, nowhere = payer(worker, wanted), address_of(b"127.0.0.1", 0)

@@ -58,7 +58,7 @@ class OwnSide:
 
     def take(self, request: ServerRequest, dialog: Dialog, parked: Parked) -> None:
         """Answer the INVITE that has made a call."""
-        relay, media = request.relaying, self.worker.media
+        relay, media = request.relaying, self.worker.features.get(Anchoring)
         parked.tag = self.worker.signer.own_branch(b"waits " + dialog.key)[len(BRANCH_COOKIE) :]
         dialog.change(partial(note, parked=parked))
         if media is not None and media.music and parked.place and not is_anchored(dialog):
@@ -122,7 +122,7 @@ class OwnSide:
     def said(self, request: Message, offer: bytes, ours: Dialog, listener: int) -> Message:
         """The 200 to a request, with a description where there has to be one."""
         parked = parked_in(ours.payload) or Parked()
-        identity, media = self.worker.identity, self.worker.media
+        identity, media = self.worker.identity, self.worker.features.get(Anchoring)
         headers, body = b"Contact: <sip:%b>\r\n" % identity.named(listener, b""), b""
         if offer or request.method == "INVITE":
             has_music = media is not None and bool(media.music) and is_anchored(ours)
@@ -182,8 +182,8 @@ class OwnSide:
             asked = within(record, leg, False, method, number, body)
             tell(self.said(asked, body, dialog, 0))
         elif method == "BYE" and dialog.is_live:
-            if self.worker.media is not None:
-                stop(self.worker.media, dialog, caller_of(dialog))
+            if Anchoring in self.worker.features:
+                stop(self.worker.features[Anchoring], dialog, caller_of(dialog))
             vacate(dialog)
 
     def begin(self, dialog: Dialog) -> None:
@@ -191,8 +191,8 @@ class OwnSide:
         parked = parked_in(dialog.payload)
         if parked is not None and parked.wanted:
             self.calls.own.look(dialog.key)
-        elif self.worker.media is not None:
-            play(self.worker.media, dialog, caller_of(dialog))
+        elif Anchoring in self.worker.features:
+            play(self.worker.features[Anchoring], dialog, caller_of(dialog))
 
 
 class Repetition(Timed):

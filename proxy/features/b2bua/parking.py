@@ -34,6 +34,7 @@ from proxy.dialog.record import key_of
 from proxy.dialog.refusers import LIMIT
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.steps import description_kept
+from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.b2bua.local_leg import note
 from proxy.features.b2bua.offer_answer import is_answer, offer_of
 from proxy.features.b2bua.refer import is_callable, plan_of
@@ -43,7 +44,7 @@ from proxy.features.pickup.call_pickup import is_refused
 from proxy.sip.uri import parse_uri, uri_with
 
 if TYPE_CHECKING:
-    from proxy.api.request import Request
+    from proxy.core.proxy_request import ProxyRequest
     from proxy.features.b2bua.bridges import Joints
 
 BUSY: Final = 486
@@ -52,7 +53,7 @@ LONGEST_S: Final = 86_400
 FOR_EVER_S: Final = 10 * 365 * LONGEST_S
 
 
-def park(request: Request, place: bytes, seconds: int, back_to: bytes, music: bytes) -> bool:
+def park(request: ProxyRequest, place: bytes, seconds: int, back_to: bytes, music: bytes) -> bool:
     """Let a caller wait at a place; False: somebody else does."""
     if not 1 <= seconds <= LONGEST_S:
         raise ValueError(f"somebody waits for 1 to {LONGEST_S} seconds, not {seconds!r}")
@@ -77,7 +78,7 @@ def park(request: Request, place: bytes, seconds: int, back_to: bytes, music: by
     return True
 
 
-def go_on_with(request: Request, uri: bytes) -> None:
+def go_on_with(request: ProxyRequest, uri: bytes) -> None:
     """Once who is called hangs up, call somebody else for the caller."""
     if not is_callable(uri):
         raise ValueError(f"nobody can be called at {uri!r}")
@@ -87,9 +88,9 @@ def go_on_with(request: Request, uri: bytes) -> None:
         dialog.change(partial(note, parked=parked))
 
 
-async def fetch(request: Request, place: bytes, strangers: bool) -> bool:
+async def fetch(request: ProxyRequest, place: bytes, strangers: bool) -> bool:
     """Let who calls talk to who waits at a place; False: nobody does."""
-    taker = await request.authorize() if request.must_authenticate else None
+    taker = await authenticate(request) if needs_authentication(request) else None
     if is_refused(request, taker, strangers):
         return True
     joints: Joints = calls_of(request).joints
@@ -107,15 +108,15 @@ async def fetch(request: Request, place: bytes, strangers: bool) -> bool:
     return True
 
 
-def calls_of(request: Request) -> CallTracker:
+def calls_of(request: ProxyRequest) -> CallTracker:
     """What tracks calls here."""
-    calls: CallTracker | None = request.worker.calls
+    calls: CallTracker | None = request.worker.features.get(CallTracker)
     if calls is None:
         raise RuntimeError("park(), fetch() and on_hang_up() need [dialog] enabled = true")
     return calls
 
 
-def begun(request: Request) -> Dialog | None:
+def begun(request: ProxyRequest) -> Dialog | None:
     """The call that an INVITE sets up; None: it has been answered, for there is no room."""
     calls, relay = calls_of(request), request.relaying
     if request.method != "INVITE" or request.in_dialog:
@@ -127,7 +128,7 @@ def begun(request: Request) -> Dialog | None:
     return relay.dialog
 
 
-def named(request: Request, place: bytes) -> bytes:
+def named(request: ProxyRequest, place: bytes) -> bytes:
     """A place as a user of the domain that is called."""
     domains = request.worker.registrar.rules.domains
     return domains.aor(parse_uri(uri_with(request.uri, place, None, None)))

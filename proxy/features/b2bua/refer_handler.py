@@ -14,6 +14,7 @@ from proxy.constants import BRANCH_COOKIE
 from proxy.core.context import WorkerContext
 from proxy.core.pending import Pending
 from proxy.core.request import ServerRequest
+from proxy.core.user import User
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import address_in
@@ -32,7 +33,9 @@ from proxy.dialog.joint import (
 from proxy.dialog.layout import JOINT
 from proxy.dialog.record import key_of
 from proxy.dialog.states import DialogState
-from proxy.features.auth.authentication import User
+from proxy.features.auth.address_groups import source_group
+from proxy.features.auth.authentication import Authentication
+from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.b2bua.attended_transfer import called_anew, consulted, on_hold
 from proxy.features.b2bua.bridged_calls import find_tag
 from proxy.features.b2bua.bridged_media import address_at, is_carried
@@ -49,6 +52,8 @@ from proxy.features.b2bua.refer import (
     wish_in,
 )
 from proxy.features.b2bua.transfer import LIMIT_S, Transfer, moved_end
+from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.gateways.failover import sending_gateway
 from proxy.features.toll_fraud.payers import user_with
 from proxy.features.toll_fraud.refer import UNKNOWN_SENDER, is_exempt, reject_refer
 from proxy.limits.counters import TRANSFERS
@@ -57,7 +62,7 @@ from proxy.sip.message import Message, parse
 from proxy.sip.uri import parse_uri, unescape_user
 
 if TYPE_CHECKING:
-    from proxy.api.request import Request
+    from proxy.core.proxy_request import ProxyRequest
 
 BREATH_S: Final = 0.5
 ON_LEAVE: Final = ("go on", "cancel")
@@ -139,7 +144,7 @@ class Accepted:
 
 
 async def accept(
-    request: Request, on_leave: str, notify: str, music: bytes, renegotiate: bool
+    request: ProxyRequest, on_leave: str, notify: str, music: bytes, renegotiate: bool
 ) -> Accepted | None:
     """Accept a transfer; None: it makes no sense, and has been answered."""
     if on_leave not in ON_LEAVE:
@@ -149,9 +154,9 @@ async def accept(
     if music not in (b"", HOLD) and not is_callable(music):
         raise ValueError(f"nobody can wait at {music!r}")
     worker = request.worker
-    if worker.calls is None:
+    if CallTracker not in worker.features:
         raise RuntimeError("transfer() needs [dialog] enabled = true")
-    joints: Joints = worker.calls.joints
+    joints: Joints = worker.features[CallTracker].joints
     if request.method != "REFER" or not request.came_by_our_route:
         raise ValueError("only a REFER within a call transfers it")
     wish = wish_in(request.message, worker.registrar.rules.domains)
@@ -177,20 +182,20 @@ async def accept(
     if record.state != DialogState.EARLY:
         return begin(request, joints, wish, user, plan, end)
     wish = Wish(called_anew(joints, end, record))
-    await request.sleep(BREATH_S)  # his phone has to have heard of the end
+    await request.pause(BREATH_S)  # his phone has to have heard of the end
     return begin(request, joints, wish, user, plan)
 
 
-async def payer(request: Request) -> User | None:
+async def payer(request: ProxyRequest) -> User | None:
     """At whose expense the new call is: a user of ours, who shows his password if there is [auth].
 
     None for a gateway or a trusted address, which is judged by its address as for any call. With
     [auth] any other sender is rejected.
     """
-    if request.gateway is not None or request.source_group >= 0:
+    if sending_gateway(request) is not None or source_group(request) >= 0:
         return None
-    if request.must_authenticate:
-        return await request.authorize(own=False)
+    if needs_authentication(request):
+        return await authenticate(request, own=False)
     if request.relaying.account:  # the dialog knows the user, although From does not name one
         return await authorize_party(request)
     if not request.is_from_us:
@@ -202,19 +207,19 @@ async def payer(request: Request) -> User | None:
     return User(unescape_user(uri.user), home, home)
 
 
-async def authorize_party(request: Request) -> User | None:
+async def authorize_party(request: ProxyRequest) -> User | None:
     """Authenticate the sender of a REFER in the realm of the user at that end of the dialog.
 
     The source address alone must not authorise a charge, because it can be forged over UDP.
     """
-    auth = request.worker.authentication
+    auth = request.worker.features.get(Authentication)
     assert auth is not None
     realm = user_with(request.worker, request.relaying.account).realm
-    return await request.authorize(None if auth.rules.realm else realm, own=False)
+    return await authenticate(request, None if auth.rules.realm else realm, own=False)
 
 
 def begin(
-    request: Request,
+    request: ProxyRequest,
     joints: Joints,
     wish: Wish,
     user: User | None,
@@ -261,7 +266,12 @@ def begin(
 
 
 def fill(
-    plan: Plan, request: Request, dialog: Dialog, wish: Wish, user: User | None, end: End | None
+    plan: Plan,
+    request: ProxyRequest,
+    dialog: Dialog,
+    wish: Wish,
+    user: User | None,
+    end: End | None,
 ) -> None:
     """Put what a REFER asks for into a plan that has what the policy wants."""
     refer = request.message
@@ -327,7 +337,7 @@ def hidden_likewise(record: DialogRecord, end: End) -> Hidden | None:
     return Hidden(bytes(each for each in hidden.flags if each in USERS + BETWEEN), hidden.prefix)
 
 
-async def send_on(call: Request) -> None:
+async def send_on(call: ProxyRequest) -> None:
     """The policy of a call that is the operator's own: it goes where it is addressed."""
     call.relay(call.lookup() if call.is_for_us else None)
 
@@ -348,7 +358,7 @@ def begin_record(call: ServerRequest, plan: Plan, user: User | None, key: bytes)
 
     `key` is that of the call which has the plan.
     """
-    calls, relay = call.worker.calls, call.relaying
+    calls, relay = call.worker.features.get(CallTracker), call.relaying
     relay.record_route = True
     if calls is None or not calls.begin(relay, JOINT, 0, b""):
         return False

@@ -6,6 +6,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.relay import Relay
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.joint import is_joint
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.toll_fraud.parties import parties_of
 from proxy.features.toll_fraud.refer import objection_to
 from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD
@@ -31,7 +32,7 @@ class OtherSide:
         if dialog is None or dialog.leg < 0:
             return True
         record = dialog.record()
-        calls = self.worker.calls if is_joint(dialog.payload) else None
+        calls = self.worker.features.get(CallTracker) if is_joint(dialog.payload) else None
         if calls is not None and calls.joints.ours(dialog) is not None:
             return True  # that is this server, which says no by itself
         if record.joined or record.plan:  # we have begun to carry out transfers in it

@@ -8,19 +8,21 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from proxy.api.request import call_from
 from proxy.core.context import WorkerContext
+from proxy.core.proxy_request import call_from
+from proxy.core.user import User
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import account_of
 from proxy.dialog.joint import STARTING, End, Plan, parked_in
-from proxy.features.auth.authentication import User
+from proxy.features.auth.authentication import Authentication
 from proxy.features.b2bua.bridged_media import address_at
 from proxy.features.b2bua.bridges import Joints
 from proxy.features.b2bua.click_to_dial import start
 from proxy.features.b2bua.refer import side_of
 from proxy.features.b2bua.refer_handler import make_call
 from proxy.features.b2bua.transfer import moved_end
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.toll_fraud.parties import local_aor, party_at
 from proxy.features.toll_fraud.payers import recall_payer, user_with
 from proxy.limits.counters import TRANSFERS
@@ -47,8 +49,7 @@ def resume(core: ProxyCore, dialog: Dialog, plan: Plan) -> None:
 def call(core: ProxyCore, dialog: Dialog, plan: Plan) -> None:
     """Call whom a command wants, as if who leaves had asked for it."""
     worker = core.worker
-    assert worker.calls is not None
-    joints: Joints = worker.calls.joints
+    joints: Joints = worker.features[CallTracker].joints
     moved, leaver = moved_end(dialog, plan), plan.leaver(dialog.key)
     other, record = joints.open(moved.key), dialog.record()
     side = side_of(record, leaver)
@@ -83,7 +84,7 @@ def payer(worker: WorkerContext, talkers: list[Talker]) -> User | None:
         if leg is None:
             continue
         aor = party_at(worker, record, leg, end.is_caller).aor
-        if not aor and worker.authentication is None:  # then From and To are taken on trust
+        if not aor and Authentication not in worker.features:  # then From and To are taken on trust
             aor = local_aor(worker, record.from_uri if end.is_caller else record.to_uri)
         if aor:
             return user_with(worker, aor)

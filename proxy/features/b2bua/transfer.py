@@ -553,7 +553,7 @@ class Transfer(Timed):
 
     def entertain(self, moved: End, how: Callable[[Anchoring, Dialog, bytes], None]) -> None:
         """Begin or end the music for who is to be moved, if his call has an engine."""
-        other, media = self.joints.open(moved.key), self.worker.media
+        other, media = self.joints.open(moved.key), self.worker.features.get(Anchoring)
         if other is not None and media is not None:
             how(media, other, caller_of(other) if moved.is_caller else moved.tag)
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from proxy.core.proxy_request import is_colleague
 from proxy.dialog.nat import caller_reached_at
 from proxy.dialog.route_set import routes_to_caller, target_of
 from proxy.errors import LockTimeout, TableFull
+from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.result_cache import FOUND
-from proxy.features.auth.user_lookup import behind_alias
+from proxy.features.auth.sender import authenticate, needs_authentication
+from proxy.features.auth.user_lookup import UserLookup, behind_alias
 from proxy.limits.bounds import WATCHED, WATCHERS
 from proxy.limits.counters import SUBSCRIPTIONS_REFUSED
 from proxy.registrar.binding import Binding
@@ -16,19 +19,18 @@ from proxy.registrar.lookup import registered
 from proxy.sip.address import Address
 from proxy.sip.header_ids import EVENT, EXPIRES, RECORD_ROUTE
 from proxy.sip.message import Message
-from proxy.sip.uri import Uri, aor_key, parse_uri, unescape_user
+from proxy.sip.uri import aor_key, parse_uri, unescape_user
 from proxy.subscriptions import subscriptions as fields
 from proxy.subscriptions.subscriptions import Subscriptions, event_in, name_of
 from proxy.subscriptions.user_calls import host_in
 
 if TYPE_CHECKING:
-    from proxy.api.request import Request
-    from proxy.core.context import WorkerContext
+    from proxy.core.proxy_request import ProxyRequest
 
 LONGEST_S: Final = 3_600  # and what holds without Expires (RFC 4235 §3.4)
 
 
-async def watch(request: Request, strangers: bool) -> bool:
+async def watch(request: ProxyRequest, strangers: bool) -> bool:
     """Answer a request to watch one of our users; False: it is something else.
 
     What comes within a subscription needs no password: it knows the tags.
@@ -37,7 +39,7 @@ async def watch(request: Request, strangers: bool) -> bool:
     if tracker is None or not is_about_users(request):
         return False
     subscriptions: Subscriptions = tracker.subscriptions
-    if not message.to_tag and request.must_authenticate and await request.authorize() is None:
+    if not message.to_tag and needs_authentication(request) and await authenticate(request) is None:
         return True
     domains, wall = request.worker.registrar.rules.domains, request.worker.wall
     watched = parse_uri(message.to_uri)
@@ -75,7 +77,7 @@ async def watch(request: Request, strangers: bool) -> bool:
 
 
 def keep(
-    request: Request, subscriptions: Subscriptions, aor: bytes, watcher: Binding, is_new: bool
+    request: ProxyRequest, subscriptions: Subscriptions, aor: bytes, watcher: Binding, is_new: bool
 ) -> None:
     """Put a subscription into the table; a new one takes the place of the same phone's last."""
     now_ms = request.worker.wall_ms
@@ -88,7 +90,7 @@ def keep(
         raise TableFull(f"{WATCHERS} watch this user already")
 
 
-def refuse(request: Request, aor: bytes, error: Exception) -> None:
+def refuse(request: ProxyRequest, aor: bytes, error: Exception) -> None:
     """There is no room for a subscription."""
     request.worker.counters.add(SUBSCRIPTIONS_REFUSED, 1)
     watcher, source = request.message.from_uri, request.source.host
@@ -98,20 +100,20 @@ def refuse(request: Request, aor: bytes, error: Exception) -> None:
     request.reply(503, headers=b"Retry-After: 60\r\n")
 
 
-async def user_behind(request: Request, aor: bytes) -> bytes | None:
+async def user_behind(request: ProxyRequest, aor: bytes) -> bytes | None:
     """Who is meant by an address, which may be an alias; None: nobody, as the database says.
 
     Whoever is registered exists, and so does everybody while there is no telling.
     """
     worker = request.worker
-    users, domains = worker.user_lookup, worker.registrar.rules.domains
+    users, domains = worker.features.get(UserLookup), worker.registrar.rules.domains
     if users is None or registered(worker.registrar.table, aor, worker.wall):
         return aor
     uri = parse_uri(b"sip:" + aor)
     user = await behind_alias(users, uri)
     if user is not None:
         return domains.aor(parse_uri(user))
-    auth = worker.authentication
+    auth = worker.features.get(Authentication)
     if auth is None:
         return aor
     realm = auth.realm_of(request, uri)
@@ -130,7 +132,7 @@ def is_same_phone(old: Binding, new: Binding) -> bool:
     )
 
 
-def is_about_users(request: Request) -> bool:
+def is_about_users(request: ProxyRequest) -> bool:
     """Whether it is a SUBSCRIBE to what one of our users does, which ends here."""
     return (
         request.method == "SUBSCRIBE"
@@ -152,24 +154,13 @@ def is_within(message: Message, known: Binding, now: int) -> bool:
     return known.later.get(fields.TAG) == message.to_tag and (is_last or known.is_live(now))
 
 
-def is_colleague(worker: WorkerContext, user: Uri, home: bytes) -> bool:
-    """Whether somebody is a user of the same domain; where users are one by any name, of ours.
-
-    Who names our address with a port that is none of ours is not asked for a password.
-    """
-    domains = worker.registrar.rules.domains
-    own = domains.home_of(user.host)
-    is_one = own is not None and (not domains.apart or own == home)
-    return is_one and worker.identity.names_us(user)
-
-
 def seconds_wanted(message: Message) -> int:
     """For how long to watch; 0: no longer."""
     asked = (message.header(EXPIRES) or b"").strip()
     return min(int(asked[:10]), LONGEST_S) if asked.isdigit() else LONGEST_S
 
 
-def watcher_of(request: Request, known: Binding | None, expires: int) -> Binding:
+def watcher_of(request: ProxyRequest, known: Binding | None, expires: int) -> Binding:
     """What is kept of a SUBSCRIBE."""
     message, worker = request.message, request.worker
     listener: Address = worker.identity.listeners[request.listener]

@@ -1,5 +1,7 @@
 cimport cython
 
+from proxy.features.toll_fraud.protected cimport ProtectedAddresses
+from proxy.core.hooks cimport DialogObserver
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.ended_call cimport address_in
 from proxy.dialog.nat cimport caller_reached_at, reached_at, sender_reached_at
@@ -35,13 +37,14 @@ cdef unsigned int CALLER_DESCRIBED, DESCRIBED
 cdef bytes NOTHING
 
 
-@cython.final
-cdef class CallTracker:
+cdef class CallTracker(DialogObserver):
     cdef readonly WorkerContext worker
     cdef readonly Tracker tracker
+    cdef ProtectedAddresses protected
     cdef public object joints
+    cdef public bint stores_sdp
     @cython.locals(rules=DialogRules, dialog=Dialog)
-    cdef int forwarded(self, Relay relay) except -1
+    cdef int before_forward(self, Relay relay) except -1
     @cython.locals(message=Message, source=Address, outer=Dialog, dialog=Dialog, came_with=bytes,
                    reached=bytes, listener=Address, account=bytes)
     cpdef bint begin(self, Relay relay, unsigned int flags, unsigned int lifetime,
@@ -49,37 +52,37 @@ cdef class CallTracker:
     @cython.locals(changes=HeaderChanges, dialog=Dialog, contact=bytes, uris=list)
     cdef tell_changes(self, Relay relay)
     @cython.locals(found=Dialog)
-    cpdef Dialog dialog_of(self, Relay relay)
+    cpdef Dialog find_dialog(self, Relay relay)
     @cython.locals(method=str, status=int)
     cdef int follow(self, Relay relay, Dialog dialog) except -1
     @cython.locals(dialog=Dialog)
-    cdef refused(self, Relay relay, int status)
+    cdef on_rejected(self, Relay relay, int status)
     @cython.locals(dialog=Dialog)
-    cdef sent(self, BranchUser fork)
+    cdef on_branch_sent(self, BranchUser fork)
     @cython.locals(dialog=Dialog, store=DialogStore, found=bytes)
-    cdef bint is_elsewhere(self, Relay relay, bint heard, list unheard) except *
+    cdef bint is_handled_elsewhere(self, Relay relay, bint heard, list unheard) except *
     @cython.locals(relay=Relay, client=Transaction, dialog=Dialog, seen=Address, contact=bytes,
                    listener=Address, socket=bytes, flags=int, aor=bytes)
-    cdef answered(self, BranchUser fork, int status, Message message, Branch branch)
+    cdef on_response(self, BranchUser fork, int status, Message message, Branch branch)
     cdef hung_up(self, Dialog dialog, unsigned int cseq, int status)
     @cython.locals(dialog=Dialog, asking=bytes, asking_reached=bytes)
     cdef refresh(self, Relay relay, bytes contact, bytes reached)
     @cython.locals(found=Dialog)
     cdef Dialog reopened(self, BranchUser fork)
     @cython.locals(dialog=Dialog)
-    cdef let_go(self, BranchUser fork)
+    cdef on_fork_succeeded(self, BranchUser fork)
     @cython.locals(relay=Relay, dialog=Dialog, status=int)
-    cdef failed(self, BranchUser fork, Branch chosen)
+    cdef on_fork_failed(self, BranchUser fork, Branch chosen)
     @cython.locals(dialog=Dialog)
-    cdef fell_silent(self, BranchUser fork, Branch branch, Message message)
+    cdef on_branch_ended(self, BranchUser fork, Branch branch, Message message)
     @cython.locals(dialog=Dialog)
-    cdef bint passes(self, Relay relay) except -1
+    cdef bint before_stateless_request(self, Relay relay) except -1
     @cython.locals(dialog=Dialog)
-    cpdef acknowledged(self, Relay relay)
-    cdef Message as_asked(self, Message response)
-    cdef bint answers_other(self, Message response) except -1
+    cpdef on_ack_sent(self, Relay relay)
+    cdef Message restore_response(self, Message response)
+    cdef bint on_unmatched_response(self, Message response) except -1
     @cython.locals(status=int, method=str, dialog=Dialog, ours=Address, reached=bytes)
-    cpdef passed_without_state(self, Message response, Address source, int listener)
+    cpdef on_stateless_response(self, Message response, Address source, int listener)
     @cython.locals(dialog=Dialog, contact=bytes, reached=bytes)
     cdef passed_within(self, Message response, Address source)
     @cython.locals(found=Dialog)

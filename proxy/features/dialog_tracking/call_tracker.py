@@ -14,6 +14,7 @@ import cython
 from proxy.core.branch import Branch, BranchUser
 from proxy.core.context import WorkerContext
 from proxy.core.header_changes import contact_given
+from proxy.core.hooks import DialogObserver
 from proxy.core.loop_detection import first_branch
 from proxy.core.privacy import is_nobody
 from proxy.core.reject_reasons import LONGEST, failure, way
@@ -50,6 +51,7 @@ from proxy.dialog.validation import Validity, other_side, remote_target, validat
 from proxy.errors import BadMessage
 from proxy.features.dialog_tracking.cseq import name_refer, renumber, unshifted
 from proxy.features.dialog_tracking.unreplicated import with_unheard_callee
+from proxy.features.toll_fraud.protected import ProtectedAddresses
 from proxy.features.topology_hiding.glare import answer_for_both
 from proxy.registrar.lookup import Target
 from proxy.shm.named_values import listed
@@ -74,10 +76,10 @@ AS_EVER = 1  # what joints say of a request that goes on as in any call
 def track(worker: WorkerContext, tracker: Tracker | None) -> None:
     """Let a worker track calls; None: it does not."""
     worker.dialogs = tracker
-    worker.calls = None if tracker is None else CallTracker(worker, tracker)
+    worker.features[CallTracker] = None if tracker is None else CallTracker(worker, tracker)
 
 
-class CallTracker:
+class CallTracker(DialogObserver):
     """Hears what happens to the requests of one worker, and notes it in the calls they belong to.
 
     A request's `relay.dialog` is what its INVITE sets up, or what it belongs to.
@@ -86,14 +88,16 @@ class CallTracker:
     def __init__(self, worker: WorkerContext, tracker: Tracker) -> None:
         self.worker = worker
         self.tracker = tracker
+        self.protected = worker.features[ProtectedAddresses]
+        self.stores_sdp = False  # True if the policy transfers calls, which needs the latest SDP
         self.joints: Any = None  # of calls whose ends are moved (proxy/features/b2bua)
 
     # -- requests ---------------------------------------------------------------------------------
 
-    def forwarded(self, relay: Relay) -> int:
+    def before_forward(self, relay: Relay) -> int:
         """A request is about to go on; 0, or the status to refuse it with."""
         if len(relay.message.to_tag) > 0:
-            dialog = self.dialog_of(relay)
+            dialog = self.find_dialog(relay)
             return 0 if dialog is None else self.follow(relay, dialog)
         if not relay.invite or not relay.record_route:
             return 0
@@ -122,13 +126,13 @@ class CallTracker:
                 return True
         listener: Address = self.worker.identity.listeners[relay.listener]
         reached = caller_reached_at(message, source)
-        if source.name and self.worker.protected.trusts(self.worker.gateways, source):
+        if source.name and self.protected.trusts(source):
             flags |= CALLER_CERTIFIED
         account = relay.account
         if account:
             flags |= said_in_from(relay)
             account = NOTHING if flags & SIGNED_FROM else listed([(b"account", account)])
-        elif self.worker.transfers:
+        elif self.stores_sdp:
             flags |= CALLER_DESCRIBED
         dialog = self.tracker.create(
             message, listener.reach, flags, lifetime, source.reach, reached, tag, account
@@ -152,7 +156,7 @@ class CallTracker:
         if contact or uris[0] or uris[1]:
             dialog.sent_as(contact, uris[0], uris[1])
 
-    def dialog_of(self, relay: Relay) -> Dialog | None:
+    def find_dialog(self, relay: Relay) -> Dialog | None:
         """What a request belongs to; None where none is known, or another than it says."""
         if relay.dialog is None:
             found = self.tracker.find(relay.message, relay.did)
@@ -187,7 +191,7 @@ class CallTracker:
             renumber(relay, dialog)
         return 0
 
-    def refused(self, relay: Relay, status: int) -> None:
+    def on_rejected(self, relay: Relay, status: int) -> None:
         """The policy has answered an INVITE that was to set up dialogs, or has dropped it."""
         dialog = relay.dialog
         if dialog is None or relay.message.to_tag:
@@ -196,13 +200,13 @@ class CallTracker:
 
     # -- what a fork hears ------------------------------------------------------------------------
 
-    def sent(self, fork: BranchUser) -> None:
+    def on_branch_sent(self, fork: BranchUser) -> None:
         """A branch is called: the INVITE of a dialog to come is still being worked on."""
         dialog = fork.relay.dialog
         if dialog is not None and dialog.leg < 0:
             dialog.keep()
 
-    def is_elsewhere(self, relay: Relay, heard: bool, unheard: list[Branch]) -> bool:
+    def is_handled_elsewhere(self, relay: Relay, heard: bool, unheard: list[Branch]) -> bool:
         """Whether another node with our address has the answers to an INVITE.
 
         It has been answered there. Or nobody has been `heard` here, and that node has heard the
@@ -228,7 +232,7 @@ class CallTracker:
         if dialog is not None:
             dialog.change(lose)
 
-    def answered(
+    def on_response(
         self, fork: BranchUser, status: int, message: Message | None, branch: Branch
     ) -> None:
         """A response goes upstream that a dialog, or one to come, learns from.
@@ -258,15 +262,13 @@ class CallTracker:
                 if flags or (  # billing needs the number, also if the caller named the gateway
                     not branch.target.methods
                     and relay is not None
-                    and self.worker.protected.contains(
-                        self.worker.identity, self.worker.gateways, seen
-                    )
+                    and self.protected.contains(self.worker.identity, seen)
                 ):
                     dialog.told = way(relay, branch.target)
                 aor = branch.target.aor
                 if aor and relay is not None and not is_named_by_to(relay, aor):
                     dialog.told = {**(dialog.told or {}), b"answered_by": aor}
-                if self.worker.transfers and not branch.target.methods:  # no phone of ours
+                if self.stores_sdp and not branch.target.methods:  # no phone of ours
                     flags |= LEG_DESCRIBED
                 dialog.answered(message, socket, seen.reach, contact, branch.reached, flags)
             if branch.number > fork.number:  # it went on with credentials, and a higher one
@@ -302,7 +304,7 @@ class CallTracker:
         if get_u32(dialog.payload, AT_FLAGS) & JOINT:
             self.joints.refreshed(dialog, asking, asking_reached)
 
-    def let_go(self, fork: BranchUser) -> None:
+    def on_fork_succeeded(self, fork: BranchUser) -> None:
         """The first 2xx has gone: what is kept for 64*T1, in case of others, is but a name."""
         dialog = fork.relay.dialog
         if dialog is not None and dialog.leg < 0:
@@ -316,7 +318,7 @@ class CallTracker:
         found.cancelled = fork.cancelled
         return found
 
-    def failed(self, fork: BranchUser, chosen: Branch | None) -> None:
+    def on_fork_failed(self, fork: BranchUser, chosen: Branch | None) -> None:
         """What an INVITE was to set up will not come about; or a BYE has failed, at best so."""
         relay = fork.relay
         dialog = relay.dialog
@@ -330,7 +332,7 @@ class CallTracker:
             status = 408 if chosen.response is None else chosen.status
             self.hung_up(dialog, relay.message.cseq, status)
 
-    def fell_silent(self, fork: BranchUser, branch: Branch, message: Message | None) -> None:
+    def on_branch_ended(self, fork: BranchUser, branch: Branch, message: Message | None) -> None:
         """One phone has declined, or is not called any more, while others ring or will.
 
         Lamps have to know, and who picks up.
@@ -349,9 +351,9 @@ class CallTracker:
 
     # -- without a transaction --------------------------------------------------------------------
 
-    def passes(self, relay: Relay) -> bool:
+    def before_stateless_request(self, relay: Relay) -> bool:
         """An ACK or CANCEL is about to be sent on; False: it was for ourselves."""
-        dialog = self.dialog_of(relay)
+        dialog = self.find_dialog(relay)
         if dialog is not None and dialog.leg >= 0:
             if get_u32(dialog.payload, AT_FLAGS) & JOINT:
                 if self.joints.takes(relay, dialog):
@@ -361,7 +363,7 @@ class CallTracker:
             renumber(relay, dialog)
         return True
 
-    def acknowledged(self, relay: Relay) -> None:
+    def on_ack_sent(self, relay: Relay) -> None:
         """An ACK has been sent on: that of a 2xx if it came by our Route, which an INVITE lacks."""
         dialog = relay.dialog
         if dialog is None:
@@ -373,18 +375,18 @@ class CallTracker:
             else:
                 keep_descriptions(dialog, relay.message.from_tag, None, relay.message)
 
-    def as_asked(self, response: Message) -> Message:
+    def restore_response(self, response: Message) -> Message:
         """A response with the number, and the names, that its request came with."""
         if self.joints is not None and (crossed := self.joints.as_asked(response)) is not None:
             message: Message = crossed
             return message
         return unshifted(self.tracker, response)
 
-    def answers_other(self, response: Message) -> bool:
+    def on_unmatched_response(self, response: Message) -> bool:
         """An answer to a request of ours, of which nothing is known here: whether others get it."""
         return self.joints is not None and self.joints.brings_on(response)
 
-    def passed_without_state(self, response: Message, source: Address, listener: int) -> None:
+    def on_stateless_response(self, response: Message, source: Address, listener: int) -> None:
         """A response to an INVITE, UPDATE or BYE has been sent on."""
         status = response.status
         method = response.cseq_method
@@ -432,14 +434,14 @@ class CallTracker:
 
     def validity(self, relay: Relay) -> Validity:
         """Whether a request is what its sender may send in its dialog."""
-        dialog = self.dialog_of(relay)
+        dialog = self.find_dialog(relay)
         if dialog is None or not relay.message.to_tag:
             return Validity.NO_DIALOG
         return validate(dialog, relay.message, relay.request_uri, relay.routes())
 
     def repair_route(self, relay: Relay) -> bool:
         """Give a request the Request-URI and Route that its dialog has; False without one."""
-        dialog = self.dialog_of(relay)
+        dialog = self.find_dialog(relay)
         if dialog is None or not relay.message.to_tag:
             return False
         target, routes = other_side(dialog)

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 from functools import partial
 
+from proxy.core.cseq import answered_as
 from proxy.core.relay import Relay
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.numbering import came_as, sent_as
 from proxy.dialog.tracker import Tracker
 from proxy.sip.header_ids import CSEQ
-from proxy.sip.message import Message, parse
+from proxy.sip.message import Message
 from proxy.sip.references import NAME_THEIR_OWN, shifted
 
 
@@ -38,30 +39,6 @@ def name_refer(relay: Relay, dialog: Dialog) -> None:
     as_came = partial(came_as, dialog.payload, dialog.leg, dialog.from_caller)
     for index, value in shifted(relay.message, as_came).items():
         relay.amended().edit(index, value)
-
-
-def raise_number(relay: Relay, by: int) -> None:
-    """Let a request go on with a higher number than it came with, as one with credentials does.
-
-    0 takes that back; answers with the higher number are still put right.
-    """
-    message = relay.message
-    relay.number = message.cseq
-    value = b"%d %b" % (message.cseq + by, message.method.encode())
-    relay.amended().edit(message.first_of(CSEQ), value)
-
-
-def number_sent(relay: Relay) -> int:
-    """The CSeq with which a request goes on that came with another."""
-    return int(relay.amended().given(CSEQ).split()[0])
-
-
-def answered_as(message: Message, number: int) -> Message:
-    """The response as its request's sender has to see it."""
-    index = message.first_of(CSEQ)
-    start, end = message.value_start[index], message.value_end[index]
-    value = b"%d %b" % (number, message.cseq_method.encode())
-    return parse(message.data[:start] + value + message.data[end:])
 
 
 def unshifted(tracker: Tracker, response: Message) -> Message:

@@ -28,7 +28,7 @@ class GatewayAddresses:
 
     def look(self) -> None:
         """Once a second: locate gateways that are new, and names again when that is due."""
-        gateways: Gateways | None = self._worker.gateways
+        gateways: Gateways | None = self._worker.features.get(Gateways)
         if gateways is None:
             return
         if gateways is not self._known:

@@ -14,11 +14,15 @@ from proxy.core.branch import Branch
 from proxy.core.branch_states import FINAL
 from proxy.core.context import WorkerContext
 from proxy.core.fork import Fork
+from proxy.core.hooks import Feature
 from proxy.core.pending import rounded
+from proxy.core.registry import Features
 from proxy.dialog.profiles import GATEWAY, MOST_PLACES, place_of
 from proxy.dialog.refusers import NO_GATEWAY
-from proxy.features.gateways.trunk_auth import GatewayLogin, refuse
-from proxy.features.toll_fraud.protected import host_in
+from proxy.features.dialog_tracking.profiles import add_to_profile, remove_from_profile
+from proxy.features.gateways.trunk_auth import GatewayLogin, logs_in, refuse
+from proxy.features.policy_tools.ratelimit import Ratelimit
+from proxy.features.toll_fraud.protected import ProtectedAddresses, host_in
 from proxy.gateways import health
 from proxy.gateways.choice import Selection
 from proxy.gateways.gateway import Gateway, GatewaySet, counted_as
@@ -37,12 +41,13 @@ from proxy.shm.gateway_table import (
     UNHEARD,
     GatewayTable,
 )
+from proxy.sip.address import Address
 from proxy.sip.message import Message
 from proxy.sip.uri import Uri
 from proxy.transaction.timers import Timed
 
 if TYPE_CHECKING:
-    from proxy.api.request import Request
+    from proxy.core.proxy_request import ProxyRequest
 
 PROFILE = GATEWAY.decode()
 ROUTED = ""  # in the place of a set: what leads by prefix
@@ -108,7 +113,7 @@ class Ringing(Timed):
             self.watch(now)
 
 
-class Gateways:
+class Gateways(Feature):
     """The sets of one worker, and what all processes know of their members."""
 
     def __init__(
@@ -129,6 +134,24 @@ class Gateways:
         self.host_names = frozenset(map(host_in, uris))  # as configured, before any DNS lookup
         self.loads: dict[tuple[int, str], Load] = {}
         self._able: dict[tuple[int, str], GatewaySet] = {}
+
+    def attach_hooks(self, features: Features) -> None:
+        """Subscribe to the hooks, and make the gateways' addresses protected against toll fraud."""
+        super().attach_hooks(features)
+        features[ProtectedAddresses].gateways = self
+
+    def is_trusted(self, address: Address) -> bool:
+        """Return True if the address belongs to a gateway."""
+        return self.sources.find(address, b"") is not None
+
+    def local_name_for(self, source: Address, socket: bytes) -> bytes:
+        """Return the `our_name` setting of the gateway at an address; empty if there is none."""
+        gateway = self.sources.find(source, socket)
+        return b"" if gateway is None else gateway.our_name
+
+    def on_fork_failed(self, request: Any, fork: Any, now: float) -> bool:
+        """Send an in-dialog request again with credentials if a gateway has challenged it."""
+        return bool(fork.within) and logs_in(self, request, fork, now)
 
     def take_patience(self, sets: Mapping[str, Any]) -> None:
         """What the configuration says of how long its sets are waited for."""
@@ -211,7 +234,7 @@ class Tried:
 
 
 async def relay_to(
-    request: Request,
+    request: ProxyRequest,
     where: str | Routes,
     key: str | bytes | None,
     at_most: int,
@@ -222,7 +245,7 @@ async def relay_to(
 ) -> Tried:
     """Bring a request to a set, one gateway after the other, until one has taken it."""
     worker = request.worker
-    gateways: Gateways | None = worker.gateways
+    gateways: Gateways | None = worker.features.get(Gateways)
     if gateways is None:
         raise RuntimeError("this node has no gateways")
     if request.in_dialog:
@@ -253,7 +276,7 @@ async def relay_to(
         gateway = selection.next(worker.wall_ms)
         if gateway is None and not way.tried and may_wait and is_short(request, members, resource):
             may_wait = False
-            await request.sleep(SHARE_WAIT_S)
+            await request.pause(SHARE_WAIT_S)
             selection = gateways.select(members, worker, key, resource)
             continue
         if gateway is None or (at_most and len(way.tried) >= at_most):
@@ -269,7 +292,9 @@ async def relay_to(
     return way
 
 
-async def along_the_route(request: Request, timeout: float | None, silence: float | None) -> Tried:
+async def along_the_route(
+    request: ProxyRequest, timeout: float | None, silence: float | None
+) -> Tried:
     """A request inside a dialog goes where its dialog goes, whatever set the policy names."""
     way = Tried()
     if request.came_by_our_route:
@@ -281,7 +306,7 @@ async def along_the_route(request: Request, timeout: float | None, silence: floa
 
 
 async def bring(
-    request: Request,
+    request: ProxyRequest,
     gateway: Gateway,
     way: Tried,
     try_next: Collection[int],
@@ -294,14 +319,14 @@ async def bring(
     True when it has failed in a way that lets the next one have it.
     """
     worker = request.worker
-    health.try_down(worker.gateways.table, gateway.row, worker.wall_ms)
+    health.try_down(worker.features[Gateways].table, gateway.row, worker.wall_ms)
     started = worker.now
     number = worker.emergency.dialled(request.uri)
     as_dialled = worker.emergency.is_number(number)
     target = gateway.target(request.relaying.request_uri, number, as_dialled)
     relaying = request.relaying
     relaying.brought = [*(relaying.brought or ()), (target, gateway.name.encode())]
-    login = GatewayLogin(request.relaying, gateway, target)
+    login = GatewayLogin(worker.features.get(Gateways), request.relaying, gateway, target)
     ringing: Ringing | None = None
     while True:
         relayed = request.relay([target], timeout, patience.silence)
@@ -326,7 +351,7 @@ async def bring(
         login.withdraw()
         note(request, gateway, branch, started)
         if is_asked:
-            refuse(worker, gateway, branch)
+            refuse(worker, worker.features.get(Gateways), gateway, branch)
             way.take_best(context)
         if not 200 <= outcome.status < 300:
             leave(request, gateway, way.resource)
@@ -350,9 +375,18 @@ def decisive(context: Fork, target: Target) -> Branch:
     return next((each for each in tried if 200 <= each.status < 300), tried[-1])
 
 
+def sending_gateway(request: ProxyRequest) -> Gateway | None:
+    """Return the gateway that sent a request; None if none did, or if a user forwards it."""
+    gateways = request.worker.features.get(Gateways)
+    if gateways is None or request.forwarder is not None:
+        return None
+    listener: Address = request.worker.identity.listeners[request.listener]
+    return gateways.sources.find(request.source, listener.hostport)
+
+
 def find_routes(worker: WorkerContext, number: str, caller: Uri, group: int | None) -> Routes:
     """The gateways for a number, by the tables of dynamic routing."""
-    gateways: Gateways | None = worker.gateways
+    gateways: Gateways | None = worker.features.get(Gateways)
     if gateways is None or gateways.router is None:
         raise RuntimeError('no [gateways] have table = "dr_gateways", or it is not read yet')
     router = gateways.router
@@ -385,21 +419,21 @@ def most_calls(table: GatewayTable, gateway: Gateway, resource: str) -> int | No
     return resized - 1 if resized else gateway.calls or None
 
 
-def has_room(request: Request, gateway: Gateway, resource: str) -> bool:
+def has_room(request: ProxyRequest, gateway: Gateway, resource: str) -> bool:
     """Whether a gateway is likely to take one call more."""
-    worker, table = request.worker, request.worker.gateways.table
+    worker, table = request.worker, request.worker.features[Gateways].table
     if table.is_disabled(gateway.row) or not table.is_ready(gateway.row, worker.wall_ms):
         return False
     limit = most_calls(table, gateway, resource)
     return limit is None or request.is_emergency or calls_on(worker, gateway, resource) < limit
 
 
-def is_short(request: Request, members: GatewaySet, resource: str) -> bool:
+def is_short(request: ProxyRequest, members: GatewaySet, resource: str) -> bool:
     """Whether a gateway has room for a call, but this node's share of it is used up."""
     worker = request.worker
     if worker.dialogs is None:
         return False
-    profiles, table = worker.dialogs.store.profiles, worker.gateways.table
+    profiles, table = worker.dialogs.store.profiles, worker.features[Gateways].table
     for gateway in members.members if profiles.divided else ():
         limit = most_calls(table, gateway, resource)
         if limit is None or table.is_disabled(gateway.row):
@@ -412,51 +446,51 @@ def is_short(request: Request, members: GatewaySet, resource: str) -> bool:
     return False
 
 
-def enter(request: Request, gateway: Gateway, resource: str, limited: bool = True) -> bool:
+def enter(request: ProxyRequest, gateway: Gateway, resource: str, limited: bool = True) -> bool:
     """Take a place on a gateway; False when it has as many calls, or new ones, as it may.
 
     An emergency call always gets one.
     """
     worker = request.worker
-    table: GatewayTable = worker.gateways.table
+    table: GatewayTable = worker.features[Gateways].table
     if request.method != "INVITE":
         return True
     limited = limited and not request.is_emergency
     if worker.dialogs is not None:
         limit = most_calls(table, gateway, resource) if limited else None
         name = counted_as(gateway.name, resource)
-        if not request.join_profile(PROFILE, name, limit) and limit is not None:
+        if not add_to_profile(request, PROFILE, name, limit) and limit is not None:
             for row in {gateway.row, row_of(table, gateway, resource)} - {-1}:
                 table.add(row, FULL)
             return False
         if resource:  # it is one of all its calls as well
-            request.join_profile(PROFILE, gateway.name, None)
-    if limited and gateway.per_second and worker.pipes is not None:
+            add_to_profile(request, PROFILE, gateway.name, None)
+    if limited and gateway.per_second and Ratelimit in worker.features:
         pipe = f"{PROFILE}:{gateway.name}"
-        if not worker.pipes.check(pipe, gateway.per_second, "SECOND", worker.now):
+        if not worker.features[Ratelimit].check(pipe, gateway.per_second, "SECOND", worker.now):
             leave(request, gateway, resource)
             table.add(gateway.row, TOO_FAST)
             return False
-    load = worker.gateways.loads.get((gateway.row, resource))
+    load = worker.features[Gateways].loads.get((gateway.row, resource))
     if load is not None:
         load.calls += 1
     return True
 
 
-def leave(request: Request, gateway: Gateway, resource: str) -> None:
+def leave(request: ProxyRequest, gateway: Gateway, resource: str) -> None:
     """Give the place on a gateway back."""
     if request.method == "INVITE" and request.worker.dialogs is not None:
         for name in {gateway.name, counted_as(gateway.name, resource)}:
-            request.leave_profile(PROFILE, name)
+            remove_from_profile(request, PROFILE, name)
 
 
 # -- what is learnt from a request ----------------------------------------------------------------
 
 
-def note(request: Request, gateway: Gateway, branch: Branch, started: float) -> None:
+def note(request: ProxyRequest, gateway: Gateway, branch: Branch, started: float) -> None:
     """What a gateway has made of a request says how it is, and counts."""
     worker = request.worker
-    table: GatewayTable = worker.gateways.table
+    table: GatewayTable = worker.features[Gateways].table
     row, status, response = gateway.row, branch.status, branch.response
     now_ms, wall_ms = int(worker.now * 1_000), worker.wall_ms
     if request.method == "INVITE":
@@ -499,7 +533,7 @@ def why(branch: Branch) -> bytes:
 
 def tell(worker: WorkerContext, gateway: Gateway) -> None:
     """Say in the log that a gateway has gone down, or is back."""
-    table: GatewayTable = worker.gateways.table
+    table: GatewayTable = worker.features[Gateways].table
     if table.get(gateway.row, DOWN):
         reason = table.reason(gateway.row)
         worker.log.warning("gateway is down", gateway=gateway.name, reason=reason)

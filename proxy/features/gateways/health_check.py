@@ -25,7 +25,7 @@ class Prober:
     def ask(self, data: bytes) -> None:
         """Send an OPTIONS to a gateway."""
         call_id, _, name = data.partition(b"\0")
-        gateways: Gateways | None = self.worker.gateways
+        gateways: Gateways | None = self.worker.features.get(Gateways)
         gateway = None if gateways is None else gateways.gateway(name.decode())
         if gateway is None:
             return
@@ -57,7 +57,7 @@ class Probe(Timed):
 
     def note(self, turn: int, status: int) -> None:
         """What one address says of the gateway; 408 and 503 may be our own words for silence."""
-        gateways: Gateways | None = self.worker.gateways
+        gateways: Gateways | None = self.worker.features.get(Gateways)
         gateway = None if gateways is None else gateways.gateway(self.name)
         request = self.request
         if gateways is None or gateway is None or request is None:

@@ -11,6 +11,7 @@ from proxy.core.client_request import UNANSWERED, ClientRequest, ignore
 from proxy.core.context import WorkerContext
 from proxy.core.policy_errors import is_told
 from proxy.errors import BadMessage
+from proxy.features.gateways.failover import Gateways
 from proxy.features.gateways.trunk_auth import new_cnonce
 from proxy.gateways import health
 from proxy.gateways.gateway import ACCOUNT, GatewayEntry
@@ -116,7 +117,7 @@ class Registering:
         entry, call_id = self.entry, self.wanted.call_id
         self.contact = entry.contact or f"sip:{user_of(entry.aor)}@{here.decode()}"
         registrar, tag = entry.registrar.encode(), call_id.partition("@")[0]
-        cnonce = new_cnonce(self.worker.gateways.uniform)
+        cnonce = new_cnonce(self.worker.features[Gateways].uniform)
         lines = (
             f"REGISTER {entry.registrar} SIP/2.0\r\n",
             via.decode(),
@@ -178,7 +179,7 @@ class Registering:
 
         A later registration of this gateway may have begun: then that is what counts.
         """
-        gateways = self.worker.gateways
+        gateways = self.worker.features[Gateways]
         gateway = gateways.gateway(self.entry.name)
         if gateway is None or gateways.table.get(gateway.row, REGISTER_CSEQ) != self.wanted.cseq:
             return

@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from proxy.core.branch import Branch
+from proxy.core.branch import Branch, set_aside
 from proxy.core.context import WorkerContext
+from proxy.core.cseq import raise_number
 from proxy.core.fork import Fork, ForkUser
 from proxy.core.policy_errors import is_told
 from proxy.core.relay import Relay
@@ -23,21 +24,20 @@ from proxy.dialog.numbering import take_number
 from proxy.dialog.profiles import GATEWAY
 from proxy.dialog.record import leg_string
 from proxy.dialog.validation import Validity, remote_target, validate
-from proxy.features.dialog_tracking.cseq import raise_number
 from proxy.gateways.gateway import Gateway
 from proxy.registrar.lookup import Target
 from proxy.shm.named_values import Pairs
 from proxy.sip.address import Address
 from proxy.sip.digest_client import CHALLENGED, Login
 
-UNAVAILABLE = 503
 OPENING = ("INVITE", "SUBSCRIBE", "REFER")  # more follows under the next numbers
 
 
 class GatewayLogin:
     """What is said to one gateway about one request."""
 
-    def __init__(self, relay: Relay, gateway: Gateway, target: Target) -> None:
+    def __init__(self, gateways: Any, relay: Relay, gateway: Gateway, target: Target) -> None:
+        self.gateways = gateways
         self.relay = relay
         self.gateway = gateway
         self.target = target
@@ -58,7 +58,7 @@ class GatewayLogin:
         if response is None or not self.login.learn(response):
             return False
         set_aside(branch)
-        relay, gateways = self.relay, self.relay.worker.gateways
+        relay, gateways = self.relay, self.gateways
         message = relay.message
         method, body = message.method.encode(), message.body
         cnonce = new_cnonce(gateways.uniform)
@@ -105,8 +105,8 @@ class WithinCall(ForkUser):
                 return
             else:
                 worker, status = context.worker, branch.status
-                worker.gateways.table.add_code(login.gateway.row, status)
-                refuse(worker, login.gateway, branch)
+                login.gateways.table.add_code(login.gateway.row, status)
+                refuse(worker, login.gateways, login.gateway, branch)
         context.user = self.user
         self.user.settled(context, now)
 
@@ -115,23 +115,23 @@ class WithinCall(ForkUser):
         self.user.succeeded(context, now)
 
 
-def logs_in(user: ForkUser, context: Fork, now: float) -> bool:
+def logs_in(gateways: Any, user: ForkUser, context: Fork, now: float) -> bool:
     """Whether a request within a call goes on to a gateway with the login that this wants."""
     branch: Branch = context.branches[-1]
     worker, client = context.worker, branch.client
     if branch.status not in CHALLENGED or branch.response is None:
         return False
-    if worker.gateways is None or client is None:
+    if client is None:
         return False
     dialog = context.relay.dialog
     listener: Address = worker.identity.listeners[client.listener]
     profiles: Pairs = []
     if dialog is not None and dialog.from_caller and is_on_its_way(context.relay, branch.target):
         profiles = dialog.profiles()
-    gateway = gateway_on(worker.gateways, profiles, client.address, listener.hostport)
+    gateway = gateway_on(gateways, profiles, client.address, listener.hostport)
     if gateway is None or not gateway.username:
         return False
-    context.user = WithinCall(user, GatewayLogin(context.relay, gateway, branch.target))
+    context.user = WithinCall(user, GatewayLogin(gateways, context.relay, gateway, branch.target))
     context.user.settled(context, now)
     return True
 
@@ -171,15 +171,9 @@ def number_within(dialog: Dialog, number: int) -> int:
     return taken if dialog.change(take) else 0
 
 
-def set_aside(branch: Branch) -> None:
-    """Let any other failure be better than this one, which is not for the caller."""
-    branch.response = None
-    branch.status = UNAVAILABLE
-
-
-def refuse(worker: WorkerContext, gateway: Gateway, branch: Branch) -> None:
+def refuse(worker: WorkerContext, gateways: Any, gateway: Gateway, branch: Branch) -> None:
     """A gateway does not take our login: it has failed, and the operator is told."""
-    times = worker.gateways.table.codes(gateway.row).get(branch.status, 1)
+    times = gateways.table.codes(gateway.row).get(branch.status, 1)
     if is_told(times):
         worker.log.warning(
             "gateway refuses our login", gateway=gateway.name, status=branch.status, times=times

@@ -1,8 +1,9 @@
 cimport cython
 
-from proxy.registrar.lookup cimport Target, is_sips, is_tls, target_for
+from proxy.core.hooks cimport Feature
+from proxy.registrar.lookup cimport Target, target_for
 from proxy.core.signing.signer cimport Signer
-from proxy.core.next_hop.flows cimport is_reachable, reachable
+from proxy.core.next_hop.flows cimport is_reachable
 from proxy.core.context cimport WorkerContext
 from proxy.sip.message cimport Message
 
@@ -10,18 +11,18 @@ cdef int RECORD_ROUTE, ROUTE
 cdef bytes PARAM, WOKEN
 cdef double SILENCE
 
-@cython.locals(phone=Target, each=Target)
-cpdef list ways_to(WorkerContext worker, object request, bytes called, list phones)
 
 @cython.locals(phone=Target)
 cpdef list still_there(WorkerContext worker, list phones)
 
-cdef class Homes:
+cdef class Homes(Feature):
     cdef readonly Signer signer
     cdef readonly bytes own
     cdef readonly dict others
+    cpdef on_foreign_route(self, object request)
+    cpdef object on_request(self, object request, object policy)
     @cython.locals(best=dict, here=list, target=Target, home=bytes, q=int)
-    cpdef list reach(self, object request, bytes called, list targets)
+    cpdef list select_contacts(self, object request, bytes called, list contacts)
     @cython.locals(home=bytes)
     cpdef Target towards(self, Message message, bytes called, Target phone)
     @cython.locals(target=Target)

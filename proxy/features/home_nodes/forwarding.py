@@ -11,14 +11,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from proxy.core.context import WorkerContext
-from proxy.core.next_hop.flows import is_reachable, reachable
+from proxy.core.hooks import Feature, Handler
+from proxy.core.next_hop.flows import is_reachable
 from proxy.core.signing.signer import Signer
-from proxy.registrar.lookup import Target, is_sips, is_tls, target_for
+from proxy.registrar.lookup import Target, target_for
 from proxy.sip.header_ids import RECORD_ROUTE, ROUTE
 from proxy.sip.message import Message
 
 if TYPE_CHECKING:
-    from proxy.api.request import Request
+    from proxy.core.proxy_request import ProxyRequest
 
 PARAM = b";home="
 WOKEN = b";woken="  # in a Request-URI: the name of the only phone that is meant
@@ -26,7 +27,7 @@ TRACKED_ELSEWHERE = b"0"  # no dialog has this did: whoever comes by our Route b
 SILENCE = 2.0  # seconds: a home that lives says 100 to an INVITE within 200 ms
 
 
-class Homes:
+class Homes(Feature):
     """The homes of a cluster's nodes: `own` is this node's, `others` says that of each other."""
 
     def __init__(self, signer: Signer, own: bytes, others: dict[int, bytes]) -> None:
@@ -34,11 +35,19 @@ class Homes:
         self.own = own
         self.others = others
 
-    def reach(self, request: Any, called: bytes, targets: list[Target]) -> list[Target]:
+    def on_foreign_route(self, request: Any) -> None:
+        """Mark a request that another home has forwarded to this one."""
+        request.from_home = self.vouches_for(request.message)
+
+    def on_request(self, request: Any, policy: Handler) -> Handler | None:
+        """Bypass the policy for a request that another home has already routed."""
+        return deliver if request.from_home else policy
+
+    def select_contacts(self, request: Any, called: bytes, contacts: list[Target]) -> list[Target]:
         """The same phones, those of another home by one target that leads there."""
         best: dict[bytes, int] = {}
         here: list[Target] = []
-        for target in targets:
+        for target in contacts:
             home = self.others.get(target.origin, b"")
             if home:
                 best[home] = max(best.get(home, -1), target.q)
@@ -78,30 +87,10 @@ class Homes:
         return self.signer.route_cookie(message.call_id, message.from_tag, b"home:" + home)
 
 
-def ways_to(
-    worker: WorkerContext, request: Request, called: bytes, phones: list[Target]
-) -> list[Target]:
-    """How these phones are reached now: by their home, where that is another, or from here.
-
-    Who is called by a sips: URI only where nobody reads along.
-    """
-    if is_sips(called):
-        phones = [phone for phone in phones if is_private(phone)]
-    if worker.homes is not None:
-        phones = worker.homes.reach(request, called, phones)
-    if worker.waker is not None and worker.waker.wakes(request.method):
-        return [each for each in phones if each.sleeper or is_reachable(worker, each)]
-    return reachable(worker, phones)
-
-
-def is_private(phone: Target) -> bool:
-    """Whether a phone is reached by TLS: by its own connection, or at its Contact."""
-    return is_tls(phone.received) or (is_sips(phone.uri) and not phone.received)
-
-
 def still_there(worker: WorkerContext, phones: list[Target]) -> list[Target]:
     """The phones that are reached from here or another home, or can be woken."""
-    others = {} if worker.homes is None else worker.homes.others
+    homes = worker.features.get(Homes)
+    others = {} if homes is None else homes.others
     return [
         phone
         for phone in phones
@@ -113,7 +102,7 @@ def _preference(target: Target) -> int:
     return -target.q
 
 
-async def deliver(request: Request) -> None:
+async def deliver(request: ProxyRequest) -> None:
     """What a request gets that another home has sent, in the place of the policy."""
     if request.message.has(RECORD_ROUTE):
         request.record_route()

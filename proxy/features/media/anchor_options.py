@@ -6,18 +6,20 @@ import re
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Final
 
+from proxy.features.dialog_tracking.profiles import track_call
+from proxy.features.media.anchoring import Anchoring
 from proxy.features.media.profiles import PROFILES
 from proxy.features.media.session import MediaSession
 
 if TYPE_CHECKING:
-    from proxy.api.request import Request
+    from proxy.core.proxy_request import ProxyRequest
 
 CODEC: Final = re.compile(r"[A-Za-z0-9.\-]{1,32}(/[0-9]{1,6}){0,2}")
 Networks = tuple[str, str] | None  # the engine's names for those of caller and callee
 
 
 def anchor(
-    request: Request,
+    request: ProxyRequest,
     caller: str = "",
     callee: str = "",
     networks: Networks = None,
@@ -39,10 +41,10 @@ def anchor(
         raise ValueError('codecs are names such as ("PCMA", "PCMU")')
     if request.context is not None:
         raise RuntimeError("anchor_media() comes before the first relay()")
-    media = request.worker.media
+    media = request.worker.features.get(Anchoring)
     if media is None or engines not in media.engines.sets or request.method != "INVITE":
         return False
-    if request.in_dialog or not request.create_dialog():
+    if request.in_dialog or not track_call(request):
         return False
     dialog = request.relaying.dialog
     if dialog is None:  # a spiral: the call is tracked where it came by first

@@ -22,14 +22,14 @@ from proxy.features.topology_hiding.call_ids import call_id_meant
 from proxy.sip.message import Message
 
 if TYPE_CHECKING:
-    from proxy.api.request import Request
+    from proxy.core.proxy_request import ProxyRequest
 
 CALL: Final = re.compile(rb"^DialogID *[:=] *([^;\s]+);to-tag=([^;\s]+);from-tag=([^;\s]+)", re.M)
 FIGURE: Final = re.compile(rb"\b(NLR|IAJ|MOSLQ)=(\d{1,5}(?:\.\d{1,3})?)\b")
 NAMES: Final = {b"NLR": "lost_percent", b"IAJ": "jitter_ms", b"MOSLQ": "mos"}
 
 
-def take_report(request: Request) -> bool:
+def take_report(request: ProxyRequest) -> bool:
     """Answer such a PUBLISH, and let the call's record have it; False: it is something else."""
     message = request.message
     if request.method != "PUBLISH" or event_of(message) != b"vq-rtcpxr":

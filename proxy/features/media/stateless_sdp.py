@@ -8,6 +8,7 @@ from functools import partial
 from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import AT_FLAGS, JOINT
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchoring import DESCRIBING, Anchoring
 from proxy.shm.words import get_u32
 from proxy.sip.address import Address
@@ -23,7 +24,7 @@ def awaits_engine(
     receiver: Address | None = None,
 ) -> bool:
     """Whether a message goes on when an engine has seen it; False: as it is, and at once."""
-    media = worker.media
+    media = worker.features.get(Anchoring)
     if media is None or message.method not in DESCRIBING:
         return False
     dialog = dialog_of(worker, message)
@@ -38,11 +39,11 @@ def awaits_engine(
 
 def media_of(worker: WorkerContext, dialog: Dialog) -> Anchoring | None:
     """What the descriptions of a call pass; in joined calls that is more than one engine."""
-    calls = worker.calls
+    calls = worker.features.get(CallTracker)
     if calls is None or dialog.leg < 0 or not get_u32(dialog.payload, AT_FLAGS) & JOINT:
-        return worker.media
+        return worker.features.get(Anchoring)
     streams: Anchoring | None = calls.joints.streams(dialog)
-    return streams or worker.media
+    return streams or worker.features.get(Anchoring)
 
 
 def passed(came: Message, go_on: Callable[[Message], None], seen: Message | None) -> None:

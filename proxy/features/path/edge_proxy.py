@@ -10,16 +10,20 @@ The place is signed for the phone's Contact, which comes back as Request-URI.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from proxy.core.branch import FLOW_FAILED
+from proxy.core.hooks import Feature
+from proxy.core.next_hop.flows import is_reachable
 from proxy.core.relay import Relay
 from proxy.core.signing.flow_token import flow_token, reach_in
+from proxy.core.targets import follow_phone
+from proxy.errors import Refused
+from proxy.registrar.lookup import Target, target_for
+from proxy.registrar.methods import ALL_METHODS
 from proxy.sip.address import Address
 from proxy.sip.header_ids import CONTACT, SUPPORTED
 from proxy.sip.headers import parse_contacts
-
-if TYPE_CHECKING:
-    from proxy.core.request import ServerRequest
 
 PHONE: Final = b";phone="
 SIGNED_FOR: Final = b"path"  # in the place of a Call-ID: it outlives the registration's
@@ -43,17 +47,31 @@ def add_path(relay: Relay) -> None:
         relay.amended().add(b"Supported", b"path")
 
 
-def reach_behind(relay: Relay) -> bytes:
-    """Where the phone is reached whose Path has led here; nothing: no Path of ours did."""
-    signer = relay.worker.signer
-    found: bytes = reach_in(signer, relay.tokens, PHONE, SIGNED_FOR, relay.request_uri)
-    return found
+class EdgeProxy(Feature):
+    """Routes requests that arrive along our Path, and keeps the NAT bindings of its phones open."""
 
+    def find_target(self, relay: Relay) -> Target | None:
+        """Return the phone that our Path token names, on its current connection.
 
-def remember(request: ServerRequest) -> None:
-    """Keep a phone that the registrar has taken, so that its way through a NAT stays open."""
-    worker = request.worker
-    local: Address = worker.identity.listeners[request.listener]
-    worker.registrar.save(request.message, request.source, local.reach, worker.wall_ms)
-    if request.source.flow and worker.flows is not None:
-        worker.flows.bind(request.source.flow)
+        Raises:
+            Refused: With 430 Flow Failed, if the phone has no open connection (RFC 5626 §5.3).
+        """
+        target = target_for(relay.request_uri)
+        target.received = reach_in(relay.worker.signer, relay.tokens, PHONE, SIGNED_FOR, target.uri)
+        if not target.received:
+            return None
+        target.methods = ALL_METHODS  # like a local contact, so a large request does not try TCP
+        follow_phone(relay, target)
+        if not is_reachable(relay.worker, target):
+            raise Refused("Flow Failed", FLOW_FAILED)
+        return target
+
+    def on_fork_succeeded(self, relay: Relay) -> None:
+        """Store a binding that the registrar has accepted, so that it gets NAT keepalives."""
+        if not relay.path:
+            return
+        worker = relay.worker
+        local: Address = worker.identity.listeners[relay.listener]
+        worker.registrar.save(relay.message, relay.source, local.reach, worker.wall_ms)
+        if relay.source.flow and worker.flows is not None:
+            worker.flows.bind(relay.source.flow)

@@ -15,7 +15,9 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.constants import INTERNAL_LISTENER, RING_TOO_MESSAGE
 from proxy.core.context import WorkerContext
+from proxy.core.proxy_request import is_colleague
 from proxy.core.targets import target_reached
+from proxy.core.user import User
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.hidden import hidden_with
 from proxy.dialog.joint import is_there
@@ -23,8 +25,7 @@ from proxy.dialog.layout import AT_STATE
 from proxy.dialog.nat import caller_reached_at
 from proxy.dialog.route_set import target_of
 from proxy.dialog.states import DialogState
-from proxy.features.auth.authentication import User
-from proxy.features.blf.subscribe import is_colleague
+from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.toll_fraud.destinations import is_trusted
 from proxy.features.toll_fraud.protected import host_in
 from proxy.features.topology_hiding.b2bua_tags import call_shown
@@ -37,7 +38,7 @@ from proxy.sip.uri import parse_uri, uri_with
 from proxy.subscriptions.user_calls import UserCalls, place_of
 
 if TYPE_CHECKING:
-    from proxy.api.request import Request
+    from proxy.core.proxy_request import ProxyRequest
 
 RECORDS: Final = 5_000  # looked at before others have their turn
 BREATH_S: Final = 0.1
@@ -45,12 +46,12 @@ TAKEN_S: Final = 5.0  # by then a telephone has given up its own call, or does n
 REPLACING: Final = b"Replaces: %b;to-tag=%b;from-tag=%b;early-only\r\nRequire: replaces\r\n"
 
 
-async def pick_up(request: Request, user: bytes, strangers: bool) -> bool:
+async def pick_up(request: ProxyRequest, user: bytes, strangers: bool) -> bool:
     """Let who has sent an INVITE talk to who calls `user`; False: nothing rings there."""
     worker = request.worker
     if worker.dialogs is None:
         return False
-    taker = await request.authorize() if request.must_authenticate else None
+    taker = await authenticate(request) if needs_authentication(request) else None
     if is_refused(request, taker, strangers):
         return True
     domains = worker.registrar.rules.domains
@@ -75,9 +76,9 @@ async def pick_up(request: Request, user: bytes, strangers: bool) -> bool:
     return True
 
 
-def is_refused(request: Request, taker: User | None, strangers: bool) -> bool:
+def is_refused(request: ProxyRequest, taker: User | None, strangers: bool) -> bool:
     """Whether somebody may take no call here, and has got his answer."""
-    if request.must_authenticate and taker is None:
+    if needs_authentication(request) and taker is None:
         return True
     if strangers or may_take(request, taker):
         return False
@@ -85,7 +86,7 @@ def is_refused(request: Request, taker: User | None, strangers: bool) -> bool:
     return True
 
 
-def may_take(request: Request, taker: User | None) -> bool:
+def may_take(request: ProxyRequest, taker: User | None) -> bool:
     """Whether who picks up is a user of the domain that is called, also if he withholds that."""
     if taker is None or request.is_from_colleague:
         return request.is_from_colleague
@@ -94,7 +95,7 @@ def may_take(request: Request, taker: User | None) -> bool:
     return is_colleague(request.worker, parse_uri(b"sip:" + taker.aor), home)
 
 
-async def read_ringing(request: Request, calls: UserCalls, table: Table) -> None:
+async def read_ringing(request: ProxyRequest, calls: UserCalls, table: Table) -> None:
     """Find the calls that ring, a part of the table at a time."""
     cursor = 0
     while True:
@@ -104,7 +105,7 @@ async def read_ringing(request: Request, calls: UserCalls, table: Table) -> None
                 calls.read(key, payload)
         if cursor == 0:
             return
-        await request.sleep(BREATH_S)
+        await request.pause(BREATH_S)
 
 
 def phone_at(worker: WorkerContext, user: bytes, contact: bytes) -> Target | None:
@@ -113,7 +114,7 @@ def phone_at(worker: WorkerContext, user: bytes, contact: bytes) -> Target | Non
     return next((phone for phone in phones if place_of(phone.uri) == place_of(contact)), None)
 
 
-async def take_from_outside(request: Request, call: DialogRecord, user: bytes) -> None:
+async def take_from_outside(request: ProxyRequest, call: DialogRecord, user: bytes) -> None:
     """Have the caller's INVITE ring this user's telephone as well, in place of its own call."""
     message, worker = request.message, request.worker
     if not request.hold():
@@ -128,7 +129,7 @@ async def take_from_outside(request: Request, call: DialogRecord, user: bytes) -
     reached = caller_reached_at(message, request.source)
     if not reached and is_trusted(worker, request.source):  # a PBX may be called at its address
         reached = request.source.reach if host_in(contact) == request.source.host else b""
-    await request.sleep(BREATH_S)  # the telephone has to know its own call before it replaces that
+    await request.pause(BREATH_S)  # the telephone has to know its own call before it replaces that
     # The worker that has the call is found by its Call-ID (R3), as it would be for a datagram.
     socket = worker.identity.listeners[request.listener].reach
     told = [socket, b"Call-ID: " + call.call_id, b"", call.key, user or message.from_uri]
@@ -136,7 +137,7 @@ async def take_from_outside(request: Request, call: DialogRecord, user: bytes) -
     data = RING_TOO_MESSAGE.to_bytes(1, "little") + b"\r\n".join(told)
     if worker.hand_over is None or not worker.hand_over(INTERNAL_LISTENER, b"", data):
         ring_too(worker, data[1:])
-    await request.sleep(TAKEN_S)
+    await request.pause(TAKEN_S)
     request.reply(480)  # nothing, if the telephone has given up its call
 
 

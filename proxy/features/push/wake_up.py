@@ -19,10 +19,12 @@ from typing import TYPE_CHECKING, Final, cast
 import orjson
 
 from proxy.core.branch_states import CALLING, LOCATING
+from proxy.core.hooks import Feature
 from proxy.core.next_hop.flows import is_reachable
 from proxy.core.privacy import is_nobody, withholds_identity
 from proxy.errors import ShmError
-from proxy.features.lookups.http_lookup import PUSH_URL, HttpAnswer
+from proxy.features.home_nodes.forwarding import Homes
+from proxy.features.lookups.http_lookup import PUSH_URL, HttpAnswer, Lookups
 from proxy.features.stored_requests.request_store import KeptRequests, key_of
 from proxy.limits import counters as ids
 from proxy.registrar.edit import Editor
@@ -83,24 +85,24 @@ class Waiting(Timed):
         self.waker.answered(self, pending.outcome())
 
 
-class Waker:
+class Waker(Feature):
     """What one worker does for phones that sleep."""
 
     def __init__(self, worker: WorkerContext, kept: KeptRequests) -> None:
         self.worker = worker
         self.kept = kept
 
-    def wakes(self, method: str) -> bool:
+    def can_wake(self, method: str) -> bool:
         """Whether phones are woken for such a request."""
         return method in WAKING and self.worker.registrar.rules.push is not None
 
     # -- sending pushes ----------------------------------------------------------------------
 
-    def holds(self, branch: Branch, now: float) -> bool:
+    def delay_branch(self, branch: Branch, now: float) -> bool:
         """Whether a branch has to wait for its phone; one that seems to be there is watched."""
         context = cast("Fork", branch.context)
         request, sleeper = context.relay.message, branch.target.sleeper
-        if sleeper is None or not self.wakes(request.method):
+        if sleeper is None or not self.can_wake(request.method):
             return False
         one = Waiting(self, branch, sleeper, request, now)
         is_awake = not sleeper.is_lost and is_reachable(self.worker, branch.target)
@@ -110,14 +112,14 @@ class Waker:
         self.worker.layer.timers.start(now, LOOK_S, one, 0)
         return not is_awake
 
-    def lose(self, branch: Branch, status: int, now: float) -> None:
+    def on_branch_unreachable(self, branch: Branch, status: int, now: float) -> None:
         """A phone that seemed to be awake was not reached: it sleeps."""
         context = cast("Fork", branch.context)
         target = branch.target
         sleeper = target.sleeper
         if context is None or context.final_status or branch.given_up or status == TIMED_OUT:
             return
-        if sleeper is None or sleeper.is_lost or not self.wakes(context.relay.message.method):
+        if sleeper is None or sleeper.is_lost or not self.can_wake(context.relay.message.method):
             return
         target.sleeper = sleeper._replace(is_lost=True)
         context.open += 1
@@ -142,13 +144,15 @@ class Waker:
     def push(self, one: Waiting, event: str) -> None:
         """Have a push sent; nobody waits for that."""
         worker = self.worker
-        if worker.lookups is None:
+        if Lookups not in worker.features:
             return
         call_id = one.request.call_id.decode("utf-8", "replace")
         push = {"event": event, **one.sleeper.destination(event), "call_id": call_id}
         body = orjson.dumps(push | one.caller)
         worker.counters.add(ids.PUSHES_SENT, 1)
-        answer = worker.lookups.ask(PUSH_URL, body, "application/json", PUSH_S, worker.now)
+        answer = worker.features[Lookups].ask(
+            PUSH_URL, body, "application/json", PUSH_S, worker.now
+        )
         if answer.done:
             self.answered(one, answer.outcome())
         else:
@@ -211,9 +215,9 @@ class Waker:
     def way_to(self, one: Waiting, phone: Target) -> Target | None:
         """How a phone that has come is reached: from here, or by the node where it is."""
         worker, context = self.worker, cast("Fork", one.branch.context)
-        if worker.homes is not None:
+        if Homes in worker.features:
             called = context.relay.request_uri
-            elsewhere = worker.homes.towards(one.request, called, phone)
+            elsewhere = worker.features[Homes].towards(one.request, called, phone)
             if elsewhere is not None:
                 return elsewhere
         return phone if is_reachable(worker, phone) else None

@@ -19,14 +19,14 @@ from proxy.sip.message import Message
 from proxy.sip.uri import Uri, parse_uri, uri_with
 
 if TYPE_CHECKING:
-    from proxy.api.request import Request
+    from proxy.core.proxy_request import ProxyRequest
     from proxy.features.gateways.failover import Tried
 
 MOST = 1_000  # the weight of a Contact without any
 REASON = re.compile(rb";\s*reason\s*=\s*\"?([a-z-]{1,20})", re.IGNORECASE)
 
 
-async def follow(request: Request, outcome: Outcome | Tried, at_most: int) -> Outcome | Tried:
+async def follow(request: ProxyRequest, outcome: Outcome | Tried, at_most: int) -> Outcome | Tried:
     """What `request.follow()` does."""
     if not 300 <= outcome.status < 400 or outcome.response is None:
         return outcome
@@ -45,7 +45,7 @@ async def follow(request: Request, outcome: Outcome | Tried, at_most: int) -> Ou
 
 
 async def go_to(
-    request: Request, place: bytes, owner: bytes, why: bytes, at_most: int
+    request: ProxyRequest, place: bytes, owner: bytes, why: bytes, at_most: int
 ) -> Outcome | Tried:
     """Let the policy decide about another address, as a call by `owner`, whose binding redirected.
 
@@ -83,7 +83,7 @@ async def go_to(
     return last
 
 
-def before_engines(request: Request) -> Message:
+def before_engines(request: ProxyRequest) -> Message:
     """The request with the body that the policy has given it, and not what an engine made of it."""
     context, message = request.context, request.relaying.message
     if isinstance(context, AnchoredFork) and message in context.offers.values():
@@ -91,7 +91,7 @@ def before_engines(request: Request) -> Message:
     return message
 
 
-def name_forwarder(request: Request, user: bytes) -> None:
+def name_forwarder(request: ProxyRequest, user: bytes) -> None:
     """Note in the call's record who pays for it from here on."""
 
     def name(record: DialogRecord) -> bool:
@@ -153,9 +153,3 @@ def ended(status: int) -> Outcome:
     outcome = Outcome()
     outcome.end(status)
     return outcome
-
-
-def name_caller(record: DialogRecord, account: bytes) -> bool:
-    """Note whose password was right."""
-    record.hidden_account = account
-    return True

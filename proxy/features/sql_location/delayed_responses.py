@@ -8,9 +8,10 @@ Who comes again for the same row would be refused for ever: that is 500 (RFC 326
 from __future__ import annotations
 
 from collections import deque
-from typing import Protocol
+from typing import Any, Protocol
 
 from proxy.constants import reason_phrase
+from proxy.core.hooks import Feature
 from proxy.core.request import ServerRequest
 from proxy.limits.counters import STORAGE_PARKED, STORAGE_PARKED_LATE, STORAGE_PARKED_REFUSED
 from proxy.registrar.binding import decode
@@ -31,7 +32,7 @@ class Committed(Protocol):
         """The record of an AoR."""
 
 
-class DelayedAnswers:
+class DelayedAnswers(Feature):
     """The waiting answers of one worker, bounded in number and in time."""
 
     def __init__(
@@ -55,6 +56,11 @@ class DelayedAnswers:
         self.refusals = refusals
         # Behind which place in the ring, until when, who, what to answer, and the change's version.
         self.queue: deque[tuple[int, float, ServerRequest, RegisterResult, int]] = deque()
+
+    def delay_register_response(self, request: Any, result: RegisterResult) -> bool:
+        """Hold the 200 OK back until the database has stored the bindings."""
+        worker = request.worker
+        return self.hold(request, result, worker.registrar.table, worker.now)
 
     def hold(
         self, request: ServerRequest, result: RegisterResult, table: Committed, now: float

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from proxy.constants import reason_phrase
 from proxy.core.context import WorkerContext
+from proxy.core.hooks import Feature, Handler
 from proxy.core.pending import Pending
 from proxy.errors import BadMessage, ShmError
 from proxy.limits.counters import STORAGE_PARKED_LATE
@@ -66,7 +67,7 @@ class Fetching:
         self.request.start(self.policy)
 
 
-class SqlOnlyClient:
+class SqlOnlyClient(Feature):
     """The worker's end of sql-only."""
 
     def __init__(self, worker: WorkerContext, ask: Ask, retry_after: bytes) -> None:
@@ -74,6 +75,15 @@ class SqlOnlyClient:
         self.ask = ask
         self.retry_after = retry_after
         self.kept: OrderedDict[bytes, float] = OrderedDict()  # until when, the earliest first
+
+    def on_request(self, request: Any, policy: Handler) -> Handler | None:
+        """Delay the policy until the bindings of the Request-URI have been fetched."""
+        return None if self.fetch(request, policy) else policy
+
+    def save_registration(self, request: Any) -> bool:
+        """Pass every REGISTER to the storage process."""
+        self.register(request)
+        return True
 
     def register(self, request: ServerRequest) -> None:
         """Let the storage process save; the answer comes without the policy."""

@@ -11,6 +11,7 @@ from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from proxy.core.hooks import Feature
 from proxy.errors import ShmError
 from proxy.registrar.binding import Binding, decode
 from proxy.registrar.commit import commit_bindings
@@ -62,13 +63,22 @@ def row_in(payload: bytes | None) -> Row | None:
     return Row(binding.expires, binding.origin, process, listener, later[b"from"], later[b"data"])
 
 
-class KeptRequests:
+class KeptRequests(Feature):
     """Those of one worker, whose process number is `process`, in a table that all share."""
 
     def __init__(self, worker: WorkerContext, table: LocationTable, process: int) -> None:
         self.worker = worker
         self.table = table
         self.process = process
+
+    def on_long_wait(self, relay: Relay, until: int) -> bytes:
+        """Store a ringing INVITE, so that its policy resumes elsewhere after a crash (R22)."""
+        key = key_of(relay.message)
+        return key if self.keep(key, relay, until) else b""
+
+    def on_wait_ended(self, key: bytes) -> None:
+        """Remove a stored INVITE whose relay has ended."""
+        self.remove(key)
 
     def until(self, key: bytes) -> int:
         """Until when a request is kept already, by somebody who may have died; 0: it is not."""

@@ -22,8 +22,9 @@ from proxy.dialog.layout import CALLER_CERTIFIED, LEG_TAG
 from proxy.dialog.record import leg_string
 from proxy.dialog.refusers import FORBIDDEN_TARGET
 from proxy.errors import BadMessage
+from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.home_nodes.forwarding import TRACKED_ELSEWHERE
-from proxy.features.toll_fraud.protected import canonical_host, host_in, host_of
+from proxy.features.toll_fraud.protected import ProtectedAddresses, canonical_host, host_in, host_of
 from proxy.features.toll_fraud.reporting import report_denial
 from proxy.limits.counters import FORBIDDEN_TARGETS
 from proxy.registrar.layout import BINDING_URI, DENIED, IN_DIALOG, REFERRED, UNROUTED
@@ -70,17 +71,23 @@ def denial_status(target: Target) -> int:
 
 def is_protected(worker: WorkerContext, address: Address) -> bool:
     """Return True if `address` is a gateway, a trusted address, this node or a cluster peer."""
-    return worker.protected.contains(worker.identity, worker.gateways, address)
+    return worker.features[ProtectedAddresses].contains(worker.identity, address)
 
 
 def is_trusted(worker: WorkerContext, source: Address) -> bool:
     """Return True if requests from `source` come from a gateway or a trusted address."""
-    return worker.protected.trusts(worker.gateways, source)
+    return worker.features[ProtectedAddresses].trusts(source)
+
+
+def _is_gateway_host(worker: WorkerContext, host: bytes) -> bool:
+    gateways = worker.features[ProtectedAddresses].gateways
+    return gateways is not None and host in gateways.sources.hosts
 
 
 def names_gateway(worker: WorkerContext, uri: bytes) -> bool:
     """Return True if a URI has the host name of a gateway, whatever DNS returns for it now."""
-    return worker.gateways is not None and host_in(uri) in worker.gateways.host_names
+    gateways = worker.features[ProtectedAddresses].gateways
+    return gateways is not None and host_in(uri) in gateways.host_names
 
 
 def address_in_uri(uri: bytes) -> Address | None:
@@ -152,21 +159,21 @@ def is_gateway_behind_edge(worker: WorkerContext, uri: bytes, edge: bytes, is_pa
     host = host_of(address)
     if is_path and are_one_system(worker, edge, host):  # a second interface of the edge proxy
         return False
-    if worker.gateways is not None and host in worker.gateways.sources.hosts:
+    if _is_gateway_host(worker, host):
         return True
-    row = worker.addresses.check(0, host.decode())
+    row = worker.features[AddressGroups].check(0, host.decode())
     return row is None or row.mask == (128 if b":" in host else 32)
 
 
 def are_one_system(worker: WorkerContext, one: bytes, other: bytes) -> bool:
     """Return True if two hosts share a gateway set, or a group of `address` without a gateway."""
-    gateways = worker.gateways
+    gateways = worker.features[ProtectedAddresses].gateways
     if gateways is not None and other in gateways.sources.hosts:
         ours, theirs = gateways.sources.at(one), gateways.sources.at(other)
         sets = (set(each.members) for each in gateways.sets.values())
         return any(members & ours and members & theirs for members in sets)
-    group = worker.protected.group_of(one)
-    return group >= 0 and group == worker.protected.group_of(other)
+    group = worker.features[ProtectedAddresses].group_of(one)
+    return group >= 0 and group == worker.features[ProtectedAddresses].group_of(other)
 
 
 # -- dialogs ---------------------------------------------------------------------------------------
@@ -186,7 +193,7 @@ def dialog_may_reach(relay: Relay, target: Target, address: Address) -> bool:
             return method != "INVITE" or not dials(target.uri, party.contact, record.sent_number)
     if method not in CHARGEABLE:
         return True
-    if relay.routes() and host_of(address) in relay.worker.protected.peers:
+    if relay.routes() and host_of(address) in relay.worker.features[ProtectedAddresses].peers:
         return True  # that node checks the next hop
     if lacks_record(relay):
         return method != "REFER" and not dials(target.uri, b"", b"")
@@ -229,8 +236,12 @@ def party_may_reach(
     if not is_protected(worker, seen):
         return False
     # A carrier may continue a dialog on another of its hosts. A customer's trunk may not do so.
-    is_gateway = worker.gateways is not None and host in worker.gateways.sources.hosts
-    if method not in CHARGEABLE or is_gateway or worker.protected.group_of(host) < 0:
+    is_gateway = _is_gateway_host(worker, host)
+    if (
+        method not in CHARGEABLE
+        or is_gateway
+        or worker.features[ProtectedAddresses].group_of(host) < 0
+    ):
         return True
     return are_one_system(worker, host, host_of(address))
 

@@ -1,8 +1,22 @@
 cimport cython
-from proxy.registrar.lookup cimport Target
+from proxy.core.hooks cimport Feature
+from proxy.core.local_names cimport Identity
 from proxy.core.relay cimport Relay
-from proxy.core.context cimport WorkerContext
+from proxy.core.request cimport ServerRequest
+from proxy.features.toll_fraud.protected cimport ProtectedAddresses
+from proxy.registrar.lookup cimport Target
 from proxy.sip.address cimport Address
+from proxy.sip.message cimport Message
 
-@cython.locals(worker=WorkerContext, is_suspect=bint, to_protected=bint, from_trusted=bint)
-cpdef bint may_forward(Relay relay, Target target, Address address, bint resolved) except -1
+cdef class TollFraudGuard(Feature):
+    cdef ProtectedAddresses protected
+    cpdef object on_in_dialog_request(self, Relay relay, object policy)
+    @cython.locals(received=ServerRequest)
+    cpdef before_relay(self, object request, list targets)
+    cpdef on_default_target(self, Relay relay, Target target, bint own_route)
+    @cython.locals(protected=ProtectedAddresses, identity=Identity, is_suspect=bint,
+                   to_protected=bint, from_trusted=bint)
+    cpdef int check_destination(
+        self, Relay relay, Target target, Address address, bint by_dns) except -1
+
+cdef bint _is_refer(Message request) except -1

@@ -1,34 +1,74 @@
-"""The check that every forwarded request passes once its next hop is resolved.
+"""Attaches toll-fraud protection to the core.
 
-It is compiled and decides the ordinary cases. Only a request for a protected address that the
-policy has not chosen goes on to the rules in destinations.py.
+This module is compiled and decides the ordinary cases. Only a REFER, or a request for a protected
+address that the policy has not chosen, reaches the rules in refer.py and destinations.py.
 """
 
 from __future__ import annotations
 
-from proxy.core.context import WorkerContext
+from functools import partial
+from typing import Any
+
+from proxy.core.hooks import Feature, Handler
 from proxy.core.relay import Relay
-from proxy.features.toll_fraud.destinations import is_allowed, party_tokens
+from proxy.core.request import ServerRequest
+from proxy.features.toll_fraud.destinations import (
+    denial_status,
+    is_allowed,
+    mark_referred,
+    party_tokens,
+)
+from proxy.features.toll_fraud.protected import ProtectedAddresses
+from proxy.features.toll_fraud.refer import identify_sender, screen_refer
+from proxy.registrar.layout import UNROUTED
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
+from proxy.sip.message import Message
 
 
-def may_forward(relay: Relay, target: Target, address: Address, resolved: bool) -> bool:
-    """Return True if a request may go to `address`. A denial is logged and counted.
+class TollFraudGuard(Feature):
+    """Checks every forwarded request, whatever the policy is."""
 
-    `resolved` says that the address came from DNS, so the name must be checked as well.
-    """
-    worker: WorkerContext = relay.worker
-    if target.provenance:
-        is_suspect = resolved or worker.protected.contains(
-            worker.identity, worker.gateways, address
-        )
+    def __init__(self, protected: ProtectedAddresses) -> None:
+        self.protected = protected
+
+    def on_in_dialog_request(self, relay: Relay, policy: Handler) -> Handler:
+        """Identify the sender of a REFER before the policy runs."""
+        return partial(identify_sender, policy) if _is_refer(relay.message) else policy
+
+    def before_relay(self, request: Any, targets: list[Target] | None) -> None:
+        """Reject a REFER whose sender may not send it to these targets."""
+        received: ServerRequest = request
+        if _is_refer(received.message) and not received.from_home:
+            screen_refer(request, targets)
+
+    def on_default_target(self, relay: Relay, target: Target, own_route: bool) -> None:
+        """Record that a user agent, and not the policy, has chosen the target."""
+        if relay.referred_uri:
+            mark_referred(relay, target)
+        elif not own_route and len(relay.message.to_tag) > 0:
+            target.provenance = UNROUTED
+
+    def check_destination(
+        self, relay: Relay, target: Target, address: Address, by_dns: bool
+    ) -> int:
+        """Return 0 if a request may go to `address`. A denial is logged and counted.
+
+        An address from DNS is always examined, because the host name may be that of a gateway.
+        """
+        protected, identity = self.protected, relay.worker.identity
+        is_suspect = target.provenance != 0 and (by_dns or protected.contains(identity, address))
         if is_suspect and not is_allowed(relay, target, address):
-            return False
-    if relay.invite and relay.record_route and relay.dialog is None:
-        to_protected = worker.protected.contains(worker.identity, worker.gateways, address)
-        from_trusted = worker.protected.trusts(worker.gateways, relay.source)
-        relay.party_tokens = b""
-        if to_protected or from_trusted:
-            relay.party_tokens = party_tokens(relay, from_trusted, to_protected)
-    return True
+            return denial_status(target)
+        if relay.invite and relay.record_route and relay.dialog is None:
+            to_protected = protected.contains(identity, address)
+            from_trusted = protected.trusts(relay.source)
+            relay.party_tokens = b""
+            if to_protected or from_trusted:
+                relay.party_tokens = party_tokens(relay, from_trusted, to_protected)
+        return 0
+
+
+def _is_refer(request: Message) -> bool:
+    """Return True for a REFER; the first letter rules out most requests cheaply."""
+    return request.data[request.start] == ord("R") and request.method == "REFER"

@@ -16,6 +16,8 @@ from proxy.dialog.joint import is_there
 from proxy.dialog.layout import LEG_ELSEWHERE, LEG_TAG
 from proxy.dialog.record import leg_string
 from proxy.errors import BadMessage
+from proxy.features.auth.authentication import Authentication
+from proxy.features.home_nodes.forwarding import Homes
 from proxy.features.toll_fraud.destinations import address_in_uri, is_protected, proven_hosts
 from proxy.features.toll_fraud.protected import host_in
 from proxy.registrar.lookup import Target, lookup
@@ -55,7 +57,9 @@ def party_at(worker: WorkerContext, record: DialogRecord, leg: Leg, is_caller: b
     if account and binding is None:  # the password has proven the user, wherever the phone is now
         binding = matching(bindings_of(worker, account), record.caller.contact)
     return Party(
-        account if account or worker.authentication is not None else claimed, host, binding
+        account if account or Authentication in worker.features else claimed,
+        host,
+        binding,
     )
 
 
@@ -81,7 +85,8 @@ def matching(bindings: list[Target], contact: bytes) -> Target | None:
 
 def is_reached_at(worker: WorkerContext, binding: Target, host: bytes) -> bool:
     """Return True if requests for a binding are sent to `host`, or come from there."""
-    home = b"" if worker.homes is None else worker.homes.others.get(binding.origin, b"")
+    homes = worker.features.get(Homes)
+    home = b"" if homes is None else homes.others.get(binding.origin, b"")
     if home and host_in(b"sip:" + home) == host:
         return True
     if host in proven_hosts(worker, binding):

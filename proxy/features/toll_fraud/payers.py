@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from proxy.core.context import WorkerContext
+from proxy.core.user import User
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.ended_call import account_of
-from proxy.features.auth.authentication import User
+from proxy.features.auth.authentication import Authentication
 from proxy.features.toll_fraud.parties import bindings_of, local_aor
 
 
 def user_with(worker: WorkerContext, aor: bytes) -> User:
     """Return the user who owns an AoR."""
     name, _, domain = aor.rpartition(b"@")
-    auth = worker.authentication
+    auth = worker.features.get(Authentication)
     if auth is None:
         return User(name, domain, domain)
     is_own_realm = auth.rules.use_domain or domain in worker.identity.domains.served
@@ -27,5 +28,7 @@ def recall_payer(worker: WorkerContext, record: DialogRecord, target: bytes) -> 
     call from that address.
     """
     aor = local_aor(worker, target)
-    is_proven = aor in (record.forwarded_by, account_of(record)) or worker.authentication is None
+    is_proven = (
+        aor in (record.forwarded_by, account_of(record)) or Authentication not in worker.features
+    )
     return user_with(worker, aor) if aor and (is_proven or bindings_of(worker, aor)) else None

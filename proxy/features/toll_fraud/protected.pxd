@@ -6,13 +6,14 @@ from proxy.sip.address cimport Address
 @cython.final
 cdef class ProtectedAddresses:
     cdef readonly object table
+    cdef public object gateways
     cdef readonly frozenset peers
     cdef object _rows
     cdef dict _groups
     @cython.locals(host=bytes)
-    cpdef bint contains(self, Identity identity, object gateways, Address address) except -1
+    cpdef bint contains(self, Identity identity, Address address) except -1
     cpdef int group_of(self, bytes host) except -2
-    cpdef bint trusts(self, object gateways, Address source) except -1
+    cpdef bint trusts(self, Address source) except -1
 
 
 cpdef bytes host_of(Address address)

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from proxy.core.local_names import Identity
+from proxy.core.registry import Features
 from proxy.errors import BadMessage
 from proxy.features.auth.address_groups import ANY_GROUP, AddressGroups
 from proxy.registrar.domains import plain_domain
@@ -27,17 +28,22 @@ class ProtectedAddresses:
 
     def __init__(self, table: AddressGroups) -> None:
         self.table = table
+        self.gateways: Any = None  # set by the gateways feature, which imports this one
         self.peers: frozenset[bytes] = frozenset()
         self._rows: object = None  # the entries of `table` for which `_groups` is valid
         self._groups: dict[bytes, int] = {}
+
+    def attach_hooks(self, features: Features) -> None:
+        """Forget the gateways; if they are still installed, they attach themselves next."""
+        self.gateways = None
 
     def set_peers(self, hosts: Iterable[bytes]) -> None:
         """Replace the hosts of the other cluster nodes and of the virtual IPs."""
         self.peers = frozenset([canonical_host(host) for host in hosts])
 
-    def contains(self, identity: Identity, gateways: Any, address: Address) -> bool:
-        """Return True if `address` is protected. `gateways` is the worker's, or None."""
-        host = host_of(address)
+    def contains(self, identity: Identity, address: Address) -> bool:
+        """Return True if `address` is protected."""
+        host, gateways = host_of(address), self.gateways
         if gateways is not None and host in gateways.sources.hosts:
             return True
         if address.port in identity.ports and (host, address.port) in identity.hosts:
@@ -57,11 +63,12 @@ class ProtectedAddresses:
             group = self._groups[host] = -1 if row is None else row.group
         return group
 
-    def trusts(self, gateways: Any, source: Address) -> bool:
+    def trusts(self, source: Address) -> bool:
         """Return True if a request from `source` comes from a gateway or a trusted address.
 
         A gateway that is configured by name is also recognised by its verified TLS certificate.
         """
+        gateways = self.gateways
         if gateways is not None:
             if source.host in gateways.sources.hosts:
                 return True

@@ -10,18 +10,19 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
+from proxy.core.proxy_request import ProxyRequest
 from proxy.core.relay import Relay
 from proxy.dialog.joint import plan_in
 from proxy.dialog.refusers import FORBIDDEN_REFER
+from proxy.features.auth.authentication import Authentication
+from proxy.features.auth.sender import authenticate
 from proxy.features.home_nodes.forwarding import TRACKED_ELSEWHERE
 from proxy.features.toll_fraud.destinations import is_trusted, lacks_record
 from proxy.features.toll_fraud.parties import Party, are_colleagues, parties_of
-from proxy.features.toll_fraud.protected import host_of
+from proxy.features.toll_fraud.protected import ProtectedAddresses, host_of
 from proxy.features.toll_fraud.reporting import report_denial
 from proxy.limits.counters import FORBIDDEN_REFERS
 from proxy.registrar.lookup import Target
-
-Request = Any  # its module imports this one
 
 FORBIDDEN: Final = 403
 UNKNOWN_SENDER: Final = b"the sender is neither a local user nor trusted"
@@ -30,7 +31,7 @@ OTHER_DOMAIN: Final = b"the recipient belongs to another domain"
 
 
 async def identify_sender(
-    policy: Callable[[Any], Coroutine[Any, Any, None]], request: Request
+    policy: Callable[[Any], Coroutine[Any, Any, None]], request: ProxyRequest
 ) -> None:
     """Store the user who sent an in-dialog REFER in `relay.account`, then run the policy.
 
@@ -46,7 +47,7 @@ async def identify_sender(
             relay.account = b"@".join(plan.user.split(b"\0")[::2])
         elif parties is not None and is_sent_by_user(relay, parties[0]):
             relay.account = parties[0].aor
-        elif request.is_from_us and await request.authorize(own=False) is None:
+        elif request.is_from_us and await authenticate(request, own=False) is None:
             return
     await policy(request)
 
@@ -61,18 +62,21 @@ def is_checked_by_peer(relay: Relay) -> bool:
     """Return True if another home tracks the dialog, and has seen this request or will see it."""
     if relay.did != TRACKED_ELSEWHERE:
         return False
-    return not relay.from_caller or relay.source.host in relay.worker.protected.peers
+    return (
+        not relay.from_caller
+        or relay.source.host in relay.worker.features[ProtectedAddresses].peers
+    )
 
 
 def is_exempt(relay: Relay) -> bool:
     """Return True if the sender needs no identity: it is trusted, or `[auth]` is off."""
-    return relay.worker.authentication is None or is_trusted(relay.worker, relay.source)
+    return Authentication not in relay.worker.features or is_trusted(relay.worker, relay.source)
 
 
 def tracked_parties(relay: Relay) -> tuple[Party, Party] | None:
     """Return the sender and the receiver of an in-dialog request; None if it is not tracked."""
-    calls = relay.worker.calls
-    dialog = None if calls is None or not relay.message.to_tag else calls.dialog_of(relay)
+    calls = relay.worker.features.dialogs
+    dialog = None if calls is None or not relay.message.to_tag else calls.find_dialog(relay)
     return None if dialog is None or dialog.leg < 0 else parties_of(relay.worker, dialog)
 
 
@@ -91,7 +95,7 @@ def objection_to(relay: Relay, targets: list[Target] | None) -> bytes:
     return OTHER_DOMAIN
 
 
-def screen_refer(request: Request, targets: list[Target] | None) -> None:
+def screen_refer(request: ProxyRequest, targets: list[Target] | None) -> None:
     """Reject a REFER that the policy is about to relay, unless its sender may send it."""
     relay: Relay = request.relaying
     if not request.in_dialog and not is_exempt(relay):  # nor may a user address one to a gateway
@@ -101,7 +105,7 @@ def screen_refer(request: Request, targets: list[Target] | None) -> None:
         reject_refer(request, objection)
 
 
-def reject_refer(request: Request, objection: bytes) -> None:
+def reject_refer(request: ProxyRequest, objection: bytes) -> None:
     """Respond 403 to a REFER, and log and count it."""
     request.worker.counters.add(FORBIDDEN_REFERS, 1)
     report_denial(request.relaying, FORBIDDEN_REFER, FORBIDDEN, objection)

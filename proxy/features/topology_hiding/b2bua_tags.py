@@ -24,7 +24,7 @@ from proxy.features.topology_hiding.external_headers import Changes, rewritten
 from proxy.limits.bounds import TAG_BYTES
 from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, REPLACES, TO
 from proxy.sip.message import Message, parse
-from proxy.sip.references import NAME_THEIR_OWN, shifted
+from proxy.sip.references import NAME_THEIR_OWN, NAMED, parts_of_name, shifted
 
 if not cython.compiled:
     from proxy.sip.grammar import cut, holds
@@ -35,7 +35,6 @@ BOUND = b"a tag"  # no Call-ID, to which other texts are bound
 CALL_IDS = b"c"  # what is another to a side: the Call-ID,
 TAGS = b"t"  # and the tag of the other side
 TAG = re.compile(rb"(?i)(;\s*tag\s*=\s*)[^;\s]*")
-NAMED = re.compile(rb"(?i)\b(from|to|local|remote)(-tag\s*=\s*)([^;\s]+)")
 OWN = (b"to", b"local")  # the tag of whoever gets a Replaces, Join or Target-Dialog
 
 
@@ -184,13 +183,6 @@ def call_meant(signer: Signer, value: bytes) -> bytes:
 def call_replaced(signer: Signer, replaces: bytes) -> tuple[bytes, bytes, bytes]:
     """The call that a Replaces names: Call-ID, the tag of who gets it, that of the other side."""
     return parts_of_name(call_meant(signer, replaces))
-
-
-def parts_of_name(meant: bytes) -> tuple[bytes, bytes, bytes]:
-    """The same of one in which nothing is hidden."""
-    call_id, _, named = meant.partition(b";")
-    tags = {found[1].lower(): found[3] for found in NAMED.finditer(named)}
-    return call_id, tags.get(b"to", b""), tags.get(b"from", b"")
 
 
 def call_shown(signer: Signer, hidden: Hidden, to_callee: bool, value: bytes) -> bytes:

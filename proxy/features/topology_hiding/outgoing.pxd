@@ -1,5 +1,6 @@
 cimport cython
 
+from proxy.core.relay cimport Relay
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.hidden cimport Hidden, hidden_in
 from proxy.dialog.record cimport key_of
@@ -18,7 +19,7 @@ cdef int AT_FLAGS, AT_LEGS, HEAD, JOINT, RECORD_ROUTE, VIA
                signer=Signer, from_caller=bint, to_callee=bint, side=bytes, kind=bytes, vias=list,
                changes=dict, below=bytes, asker=bytes, asked=bytes, secret=bytes, lines=bytes,
                texts=list, back=bytes)
-cpdef bytes build_hidden(object relay, object target, bytes branch, int listener, int breadth)
+cpdef bytes build_hidden(Relay relay, object target, bytes branch, int listener, int breadth)
 cdef Hidden hidden_there(Dialog dialog, Hidden hidden)
-@cython.locals(routes=list, flags=bytes, own=int, ours=bytes, to_caller=bytes)
-cdef Hidden hidden_by(Message request, Hidden hidden, object relay)
+@cython.locals(routes=list, flags=bytes, own=int, ours=bytes, to_caller=bytes, cseq="long long")
+cdef Hidden hidden_by(Message request, Hidden hidden, Relay relay)

@@ -6,10 +6,11 @@ cookies and whatever policies do are the same for all calls.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import cython
 
+from proxy.core.relay import Relay
 from proxy.core.signing.encryption import sealed
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.hidden import (
@@ -44,7 +45,6 @@ if TYPE_CHECKING:
     from proxy.registrar.lookup import Target
     from proxy.sip.address import Address
 
-Relay = Any  # whose module imports ours
 
 NEW = b"n"  # the request that sets a dialog up, or belongs to none
 
@@ -54,7 +54,8 @@ def build_hidden(relay: Relay, target: Target, branch: bytes, listener: int, bre
 
     That travels in our Via, and comes back with the answer.
     """
-    hidden: Hidden = relay.hiding
+    hidden = relay.hiding
+    assert hidden is not None
     relay.hiding = None
     try:
         message = parse(relay.build(target, branch, listener, breadth))
@@ -106,7 +107,8 @@ def hidden_by(request: Message, hidden: Hidden, relay: Relay) -> Hidden:
     if relay.dialog is not None:
         flags += TRACKED
         if hidden.stands_between:
-            flags += b"%d" % (relay.message.cseq - 1)
+            cseq = relay.message.cseq  # signed when compiled, because it may be 0
+            flags += b"%d" % (cseq - 1)
     ours, to_caller = b", ".join(routes[:own]), b", ".join(routes[own:])
     return Hidden(flags, hidden.prefix, ours, to_caller, hidden.to_callee)
 
@@ -127,7 +129,7 @@ def hidden_before(worker: WorkerContext, request: Message) -> Hidden | None:
     if dialog is not None and dialog.payload[AT_LEGS]:
         known = hidden_in(dialog.payload, HEAD)
     if known is None:
-        return Hidden() if worker.hides else None
+        return None
     return Hidden(known.flags, known.prefix, known.ours)
 
 

@@ -11,10 +11,11 @@ from proxy.core.signing.signer import Signer
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.hidden import Hidden, hidden_with
 from proxy.dialog.record import find_leg, key_of
-from proxy.features.topology_hiding.b2bua_tags import NAMED, call_meant, call_shown, parts_of_name
+from proxy.features.topology_hiding.b2bua_tags import call_meant, call_shown
 from proxy.features.topology_hiding.external_headers import rewritten
 from proxy.sip.header_ids import REPLACES
 from proxy.sip.message import Message, parse
+from proxy.sip.references import NAMED, parts_of_name
 
 NAMING: Final = (b"Replaces", b"Target-Dialog", b"Join")
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from proxy.dialog.bridged import bridged_dialog
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.due import next_due
@@ -131,7 +132,7 @@ def answer_timed(
         has_asked = bool(joint.is_caller) != dialog.from_caller
         here, there = (asking, answering) if has_asked else (answering, asking)
         note_own(worker, dialog, here)
-        note_own(worker, worker.calls.joints.partner(dialog), there)
+        note_own(worker, bridged_dialog(worker.dialogs, dialog), there)
     return without_timer(answer), b"" if asking is None else granted(asking)
 
 

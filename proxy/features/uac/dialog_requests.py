@@ -27,7 +27,10 @@ from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.tracker import Tracker
 from proxy.dialog.within import HEADER_LINES, Content, Way, request_within, way_to
 from proxy.errors import BadMessage
+from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.gateways.failover import Gateways
 from proxy.features.gateways.trunk_auth import gateway_on, new_cnonce
+from proxy.features.media.anchoring import Anchoring
 from proxy.features.toll_fraud.destinations import own_request_may_reach
 from proxy.features.topology_hiding.b2bua_tags import as_meant, from_us, renumbered
 from proxy.features.topology_hiding.external_headers import rewritten
@@ -67,7 +70,8 @@ class OwnRequests:
     @property
     def joints(self) -> Any:
         """Who sees to calls whose ends are moved (proxy/features/b2bua)."""
-        return None if self.worker.calls is None else self.worker.calls.joints
+        calls = self.worker.features.get(CallTracker)
+        return None if calls is None else calls.joints
 
     def look(self, key: bytes) -> None:
         """Do what is due in the dialogs under `key`: another process says that something is."""
@@ -78,8 +82,8 @@ class OwnRequests:
         if record.state == DialogState.DELETED:
             if record.flags & at.BYES_OPEN:
                 self._send_byes(record)
-            if record.flags & at.MEDIA and self.worker.media is not None:
-                self.worker.media.release(dialog)
+            if record.flags & at.MEDIA and Anchoring in self.worker.features:
+                self.worker.features[Anchoring].release(dialog)
             if record.joined:
                 self.joints.ended(dialog, EndReason(record.end_reason))
             return
@@ -324,7 +328,7 @@ class OwnRequests:
             return
         said = content
         if login is not None:
-            cnonce = new_cnonce(self.worker.gateways.uniform)
+            cnonce = new_cnonce(self.worker.features[Gateways].uniform)
             lines = login.lines(method.encode(), way.request_uri, cnonce, content.body)
             said = replace(content, headers=content.headers + lines)
 
@@ -363,7 +367,7 @@ class OwnRequests:
 
         An OPTIONS has done all it can: who asks is alive.
         """
-        gateways, dialog = self.worker.gateways, self._open(key)
+        gateways, dialog = self.worker.features.get(Gateways), self._open(key)
         if gateways is None or dialog is None or method == "OPTIONS":
             return False
         listener: Address = self.worker.identity.listeners[client.listener]

@@ -15,9 +15,10 @@ from proxy.core.client_request import UNANSWERED, Build, ClientRequest
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.flows import reachable
 from proxy.core.pending import LATE, Pending
+from proxy.core.targets import is_private
 from proxy.dialog.within import HEADER_LINES, MAX_FORWARDS
 from proxy.errors import BadMessage
-from proxy.features.home_nodes.forwarding import is_private
+from proxy.features.policy_tools.toolbox import Toolbox
 from proxy.features.toll_fraud.destinations import own_request_may_reach_binding
 from proxy.limits.bounds import OWN_REQUEST_BYTES
 from proxy.limits.counters import OWN_REQUESTS
@@ -82,7 +83,8 @@ class Sending(Pending):
         self.from_tag = self._named(b"tag " + cause)
         number = 0
         self.call_id = self._named(b"call " + cause)
-        while not worker.toolbox.owns(self.call_id):  # else the answers would go to another worker
+        owns = worker.features[Toolbox].owns
+        while not owns(self.call_id):  # else the answers would go to another worker
             number += 1
             self.call_id = self._named(b"call %d %b" % (number, cause))
         self.under_way_to = 0
@@ -126,8 +128,8 @@ class Sending(Pending):
         phones = worker.registrar.phones_of(uri, self.wanted.method, worker.wall)
         if is_sips(self.wanted.uri):
             phones = [phone for phone in phones if is_private(phone)]
-        if worker.homes is not None:
-            phones = worker.homes.reach(self, self.wanted.uri, phones)
+        for feature in worker.features.select_contacts:
+            phones = feature.select_contacts(self, self.wanted.uri, phones)
         return reachable(worker, phones)
 
     def _datagram(self, target: Target, method: str, via: bytes, here: bytes) -> bytes:

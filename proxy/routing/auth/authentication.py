@@ -1,5 +1,5 @@
 """Released import path of `User`; policies rely on it."""
 
-from proxy.features.auth.authentication import User
+from proxy.core.user import User
 
 __all__ = ["User"]

@@ -13,6 +13,7 @@ from proxy.dialog.profiles import GATEWAY
 from proxy.dialog.states import EndReason
 from proxy.dialog.within import Content
 from proxy.features.b2bua.refer import plan_of
+from proxy.features.gateways.failover import Gateways
 from proxy.features.uac.dialog_requests import END_HEADERS, OwnRequests
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.gateways.sources import GatewaySources
@@ -144,7 +145,7 @@ def test_a_gateway_that_wants_a_login_gets_it_with_the_next_number(kit: PolicyKi
 
 
 def test_a_login_covers_the_body_for_a_gateway_that_wants_that(kit: PolicyKit) -> None:
-    kit.world.worker.gateways.uniform = lambda: 0.5  # the same client nonce each time
+    kit.world.worker.features[Gateways].uniform = lambda: 0.5  # the same client nonce each time
     covers = challenge() | {"Proxy-Authenticate": 'Digest realm="r", nonce="n", qop="auth-int"'}
     found = set()
     for number, body in enumerate(("v=0", "v=0", "v=1")):
@@ -286,7 +287,7 @@ def test_a_refused_login_is_nothing_for_the_phone_and_the_call_is_over(kit: Poli
     assert over.message.status == 500
     assert calls_on(kit, "north") == 0
     assert any(line.startswith("gateway refuses our login") for line in kit.log)
-    gateways = kit.world.worker.gateways
+    gateways = kit.world.worker.features.get(Gateways)
     assert gateways.table.codes(gateways.gateway("north").row) == {407: 1}
 
 
@@ -351,7 +352,7 @@ def test_lines_for_one_target_go_with_its_login(tmp_path: Path) -> None:
 
 
 def test_of_two_accounts_at_one_address_our_listener_says_whose_login_it_is(kit: PolicyKit) -> None:
-    sources = kit.world.worker.gateways.sources = GatewaySources()
+    sources = kit.world.worker.features[Gateways].sources = GatewaySources()
     for name, socket in (("them", ""), ("we", "192.0.2.100:5060")):
         entry = GatewayEntry(name, "sip:192.0.2.50", username=name, socket=socket)
         sources.add(Gateway(entry, 0), (address("192.0.2.50:5060"),))
@@ -365,7 +366,7 @@ def test_of_two_accounts_at_one_address_our_listener_says_whose_login_it_is(kit:
 def test_a_gateway_is_known_by_its_call_whoever_else_is_at_its_address(kit: PolicyKit) -> None:
     answer = answered(kit)
     other = Gateway(GatewayEntry("other", "sip:192.0.2.50", username="them"), 0)
-    sources = kit.world.worker.gateways.sources = GatewaySources()
+    sources = kit.world.worker.features[Gateways].sources = GatewaySources()
     sources.add(other, (address("192.0.2.50:5060"),))
     (bye,) = kit.follow_up(answer, "BYE")
     (again,) = kit.answer(bye, 407, headers=challenge())
@@ -419,7 +420,7 @@ def test_a_bye_of_our_own_is_sent_again_with_the_login(kit: PolicyKit) -> None:
     dialog = tracker.open(key)
     assert dialog is not None
     dialog.change(lambda record: not record.variables.update({END_HEADERS: b"X: 1\r\n"}))
-    sources = worker.gateways.sources = GatewaySources()  # it is known by its call
+    sources = worker.features[Gateways].sources = GatewaySources()  # it is known by its call
     sources.add(Gateway(GatewayEntry("other", "sip:192.0.2.50"), 0), (address("192.0.2.50:5060"),))
     own = OwnRequests(worker, tracker)
     own.ask(key)
@@ -440,7 +441,7 @@ def test_a_bye_of_our_own_is_sent_again_with_the_login(kit: PolicyKit) -> None:
 
 def test_an_invite_of_our_own_is_heard_behind_a_login_that_covers_its_body(kit: PolicyKit) -> None:
     answered(kit)
-    kit.world.worker.gateways.uniform = lambda: 0.5  # the same client nonce each time
+    kit.world.worker.features[Gateways].uniform = lambda: 0.5  # the same client nonce each time
     covers = {"Proxy-Authenticate": 'Digest realm="r", nonce="n", qop="auth-int"'}
     own, found, told, heard = kit.world.joints.own, set(), [], []
     for number, body in enumerate((b"v=0", b"v=0", b"v=1"), 20):

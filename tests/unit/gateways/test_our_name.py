@@ -9,6 +9,7 @@ from pydantic import ValidationError
 
 from proxy.constants import TCP
 from proxy.core.local_names import Identity
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.gateways.gateway import GatewayEntry
 from proxy.sip.address import address_by
 from proxy.sip.header_ids import RECORD_ROUTE
@@ -55,7 +56,9 @@ def test_the_gateway_calls_our_name_and_the_phone_its_own(kit: PolicyKit, contac
 
 def test_a_gateway_behind_a_nat_is_reached_where_it_has_answered_from(kit: PolicyKit) -> None:
     invite = kit.request("INVITE", "sip:+49@example.com")[-1]
-    kit.world.worker.calls = kit.world.worker.dialogs = None  # our Route alone says it
+    kit.world.worker.features[CallTracker] = kit.world.worker.dialogs = (
+        None  # our Route alone says it
+    )
     answer = kit.answer(invite, 200, headers={"Contact": "<sip:10.0.0.50>"})[-1]
     assert [each.to for each in kit.follow_up(answer, "BYE")] == [invite.to]
 
@@ -156,7 +159,7 @@ def test_whose_contact_a_gateway_gets(tmp_path: Path, work: str, contact: str) -
     )
     members = {"north": {"uri": "sip:192.0.2.50", "our_name": NAME}}
     kit = PolicyKit(script, gateways={"a": {"members": members}})
-    kit.world.worker.calls = kit.world.worker.dialogs = None
+    kit.world.worker.features[CallTracker] = kit.world.worker.dialogs = None
     assert kit.request("INVITE", "sip:+49@example.com")[-1].header("Contact") == contact
 
 

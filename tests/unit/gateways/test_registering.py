@@ -49,7 +49,7 @@ class Carrier:
         script = folder / "routing.py"
         script.write_text("async def on_request(request):\n    request.reply(200)\n")
         self.kit = PolicyKit(script, gateways=NORTH, listeners=LISTENERS)
-        self.table = self.kit.world.worker.gateways.table
+        self.table = self.kit.world.worker.features[Gateways].table
         self.row = self.table.find(b"north")
 
     def register(self, cseq: int = WANTED.cseq, attempt: int = 1, **more: object) -> Sent:
@@ -95,7 +95,7 @@ def test_what_makes_another_binding_so_that_the_old_one_is_ended(part: str) -> N
 
 def test_a_gateway_may_be_taken_out_before_it_answers(carrier: Carrier) -> None:
     sent, worker = carrier.register(), carrier.kit.world.worker
-    worker.gateways = Gateways({}, carrier.table, worker.gateways.uniform)
+    worker.features[Gateways] = Gateways({}, carrier.table, worker.features[Gateways].uniform)
     assert (carrier.answer(sent, 200), carrier.kit.log) == ([], [])
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from proxy.features.gateways.failover import Gateways
 from proxy.gateways.choice import LISTED
 from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet, counted_as
 from proxy.shm.gateway_table import (
@@ -143,7 +144,7 @@ def test_nobody_is_tried_for_a_call_that_has_its_answer(make: Make) -> None:
 
 @pytest.mark.parametrize(("capacity", "host"), [(0, b"192.0.2.51"), (3, b"192.0.2.50")])
 def test_an_operator_changes_how_many_calls_a_gateway_takes(kit: PolicyKit, capacity, host) -> None:
-    table = kit.world.worker.gateways.table
+    table = kit.world.worker.features[Gateways].table
     table.put(table.find(b"north"), RESIZED, capacity + 1)
     assert [call(kit).to.host for _ in range(3)] == [host] * 3
     assert call(kit).to.host == b"192.0.2.51"
@@ -173,7 +174,7 @@ def test_the_freest_gateway_is_known_within_a_moment_and_after_it(make: Make) ->
 
 def test_a_resource_is_chosen_and_counted_alone(make: Make) -> None:
     kit = make('await request.relay_to("carriers", resource=request.uri.user)')
-    members = kit.world.worker.gateways.sets["carriers"].members
+    members = kit.world.worker.features[Gateways].sets["carriers"].members
     resources = {"south": "conf=1;pstn=1", "spare": "conf=1"}
     members[:] = [
         Gateway(each.entry._replace(resource=resources.get(each.name, "calls")), each.row)
@@ -195,7 +196,7 @@ def test_a_resource_is_chosen_and_counted_alone(make: Make) -> None:
     assert [calls_on(kit, name) for name in ("south", counted_as("south", "pstn"))] == [1, 0]
     assert taken("fax") == []
     assert [figure(kit, name, FULL) for name in ("north", "south", "spare")] == [0, 2, 1]
-    table = kit.world.worker.gateways.table
+    table = kit.world.worker.features[Gateways].table
     row = table.claim(counted_as("spare", "conf").encode(), 1)
     table.put(row, RESIZED, 2 + 1)  # by its operator
     assert [taken("conf") for _ in range(2)] == [["192.0.2.52"], []]
@@ -207,7 +208,7 @@ def test_a_resource_is_chosen_and_counted_alone(make: Make) -> None:
 )
 def test_a_gateway_that_has_not_got_a_call_has_its_places_back(make: Make, what, taken) -> None:
     kit = make('await request.relay_to("carriers", resource="conf")')
-    members = kit.world.worker.gateways.sets["carriers"].members
+    members = kit.world.worker.features[Gateways].sets["carriers"].members
     more = {"resource": "conf=1", "per_second": 1}
     members[:] = [Gateway(each.entry._replace(**more), each.row) for each in members]
     first = call(kit)
@@ -224,7 +225,7 @@ def test_who_is_free_is_asked_of_each_resource_alone(make: Make) -> None:
     members = {name: {"uri": f"sip:192.0.2.5{name}"} for name in "12"}
     body = 'await request.relay_to("all", resource=request.uri.user.decode().strip("-"))'
     kit = make(body, {"all": {"order": "free", "members": members}})
-    gateways = kit.world.worker.gateways.sets["all"].members
+    gateways = kit.world.worker.features[Gateways].sets["all"].members
     gateways[:] = [Gateway(g.entry._replace(resource="a=9;b=9"), g.row) for g in gateways]
 
     def taker(resource: str, only: str = "12") -> str:
@@ -238,7 +239,10 @@ def test_who_is_free_is_asked_of_each_resource_alone(make: Make) -> None:
 
 
 def test_those_who_have_a_resource_are_chosen_as_their_set_is(kit: PolicyKit) -> None:
-    gateways, entry = kit.world.worker.gateways, GatewayEntry("a", "sip:a", resource="conf=7")
+    gateways, entry = (
+        kit.world.worker.features.get(Gateways),
+        GatewayEntry("a", "sip:a", resource="conf=7"),
+    )
     found = gateways.able(GatewaySet([Gateway(entry, 3, True)], LISTED, by_turns=True), "conf")
     assert (found.order, found.by_turns) == (LISTED, True)
     assert [(each.calls, each.row, each.keeps_uri) for each in found.members] == [(7, 3, True)]
@@ -247,7 +251,7 @@ def test_those_who_have_a_resource_are_chosen_as_their_set_is(kit: PolicyKit) ->
 def test_a_set_of_a_table_has_the_patience_of_its_section(make: Make) -> None:
     tables = {"out": {"table": "dispatcher", "silence": 1}}
     kit = make('await request.relay_to("out:1")', {**CARRIERS, **tables})
-    gateways = kit.world.worker.gateways
+    gateways = kit.world.worker.features.get(Gateways)
     gateways.sets["out:1"] = gateways.sets["carriers"]
     call(kit)
     assert b"192.0.2.51" in {each.to.host for each in kit.advance(1.1)}
@@ -293,7 +297,7 @@ def test_a_policy_may_go_on_to_another_set_when_the_first_is_full(make: Make) ->
 
 def figure(kit: PolicyKit, name: str, number: int) -> int:
     """What the shared table counts of a gateway."""
-    gateways = kit.world.worker.gateways
+    gateways = kit.world.worker.features.get(Gateways)
     (row,) = [each.row for each in gateways.sets["carriers"].members if each.name == name]
     return gateways.table.count(row, number)
 
@@ -364,7 +368,7 @@ def test_what_is_counted_of_calls(kit: PolicyKit) -> None:
     kit.answer(kit.request("MESSAGE", "sip:+4930@example.com")[0], 200)  # is none
     counted = (TRIED, ANSWERED, RANG, RING_MS, UNHEARD, FULL, TOO_FAST)
     assert [figure(kit, "north", number) for number in counted] == [3, 2, 3, 3_000, 0, 0, 0]
-    worker, table = kit.world.worker, kit.world.worker.gateways.table
+    worker, table = kit.world.worker, kit.world.worker.features[Gateways].table
     row = table.find(b"north")
     assert (table.codes(row), table.time(row, HEARD_AT)) == ({486: 1}, int(worker.now * 1_000))
 
@@ -376,7 +380,7 @@ def test_after_three_silent_calls_a_gateway_is_down_for_all(kit: PolicyKit) -> N
     assert call(kit).to.host == b"192.0.2.51"
     assert "gateway is down {'gateway': 'north', 'reason': b'no answer'}" in kit.log
     assert [figure(kit, "north", number) for number in (TRIED, UNHEARD, RANG)] == [3, 3, 0]
-    table = kit.world.worker.gateways.table
+    table = kit.world.worker.features[Gateways].table
     assert table.codes(table.find(b"north")) == {}, "it has said none"
 
 

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from proxy.features.gateways.failover import Gateways
 from proxy.gateways.gateway import Gateway
 from tests.unit.gateways.test_logins import challenge
 from tests.unit.routing.bench import with_policy
@@ -125,7 +126,7 @@ def test_nobody_is_given_up_for_a_gateway_that_would_not_get_the_call(
 
 def test_other_calls_of_the_next_gateway_leave_its_resource_free(tmp_path: Path) -> None:
     kit = kit_of(tmp_path, ", resource='conf'")
-    members = kit.world.worker.gateways.sets["carriers"].members
+    members = kit.world.worker.features[Gateways].sets["carriers"].members
     members[:] = [Gateway(each.entry._replace(resource="conf=1"), each.row) for each in members]
     kit.gateway("south", calls=1)
     kit.answer(call(kit), 100)
@@ -208,8 +209,8 @@ def test_calls_are_counted_anew_after_a_while_or_when_the_clock_is_put_back(
 ):
     kit = kit_of(tmp_path)
     worker = kit.world.worker
-    north = worker.gateways.gateway("north")
-    assert worker.gateways.calls_on(worker, "", north) == 0
+    north = worker.features[Gateways].gateway("north")
+    assert worker.features[Gateways].calls_on(worker, "", north) == 0
     kit.answer(call(kit), 486)
     worker.set_time(worker.now, worker.wall_ms + later_ms)
-    assert worker.gateways.calls_on(worker, "", north) == calls
+    assert worker.features[Gateways].calls_on(worker, "", north) == calls

@@ -14,6 +14,7 @@ import pytest
 from proxy.core.next_hop.dns_cache import FULL, NO_SUCH_HOST, SILENT
 from proxy.core.next_hop.locate import Located
 from proxy.features.gateways.addresses import GatewayAddresses
+from proxy.features.gateways.failover import Gateways
 from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet
 from proxy.gateways.route_book import RouteBook
 from proxy.gateways.sources import GatewaySources
@@ -63,14 +64,14 @@ class Node:
     def reload(self) -> None:
         source = GatewaySource(Path(), self.table)
         source.look(SETS)
-        self.worker.gateways = gateways_from(source, self.table)
+        self.worker.features[Gateways] = gateways_from(source, self.table)
 
     def known(self) -> list[str]:
         """Who sends from the two addresses, half a minute later."""
         self.here.now += 31
         self.here.tell_time()
         self.addresses.look()
-        found = [self.worker.gateways.sources.find(each, b"") for each in (NORTH, MOVED)]
+        found = [self.worker.features[Gateways].sources.find(each, b"") for each in (NORTH, MOVED)]
         return [each.name if each else "" for each in found]
 
 
@@ -79,11 +80,13 @@ def test_a_full_table_costs_nobody_but_who_has_no_room(tmp_path):
     node.table = GatewayTable.create(None, 1)
     node.table.claim(b"south", int(time.time()))
     node.reload()
-    assert [each.name for each in node.worker.gateways.sets["carriers"].members] == ["south"]
+    assert [each.name for each in node.worker.features[Gateways].sets["carriers"].members] == [
+        "south"
+    ]
     carriers = {name: [name == "on", False, "", [["south", 1]]] for name in ("on", "off")}
     rule = {name: b'[[1, 0, -1, "N", [["#%b", 1]]]]' % name.encode() for name in carriers}
     book = RouteBook.write(None, {(0, b"1"): rule["on"], (0, b"2"): rule["off"]}, 0, b"")
-    members = node.worker.gateways.sets["carriers"].members
+    members = node.worker.features[Gateways].sets["carriers"].members
     router = router_from(book, {"carriers": carriers, "users": {}}, members, node.table)
     assert [bool(router.routes(number, 0, random.random)) for number in "12"] == [True, False]
 
@@ -91,7 +94,7 @@ def test_a_full_table_costs_nobody_but_who_has_no_room(tmp_path):
 def test_an_operator_has_the_last_word_on_a_carrier(tmp_path):
     node = Node(tmp_path)
     book = RouteBook.write(None, {(0, b"1"): b'[[1, 0, -1, "N", [["#c", 1]]]]'}, 0, b"")
-    members = node.worker.gateways.sets["carriers"].members
+    members = node.worker.features[Gateways].sets["carriers"].members
     for in_table in (True, False):
         read = {"carriers": {"c": [in_table, False, "", [["south", 1]]]}, "users": {}}
         router = router_from(book, read, members, node.table)
@@ -111,7 +114,7 @@ def test_an_address_that_has_left_a_name_is_trusted_no_longer(tmp_path):
     assert node.known() == ["", "north"]
     node.told = Located((), NO_SUCH_HOST)
     assert node.known() == ["", ""]
-    south = node.worker.gateways.sources.find(address("192.0.2.60:9"), b"")
+    south = node.worker.features[Gateways].sources.find(address("192.0.2.60:9"), b"")
     assert south is not None
     assert south.name == "south"
 
@@ -131,7 +134,7 @@ def test_a_name_is_asked_for_now_and_then_and_may_have_several_addresses(tmp_pat
 def test_many_names_are_asked_for_a_hundred_at_a_time(tmp_path):
     node, asked = Node(tmp_path), []
     members = [Gateway(GatewayEntry(f"{n}", f"sip:g{n}.example.net"), 0) for n in range(130)]
-    node.worker.gateways.sets = {"many": GatewaySet(members, 0)}
+    node.worker.features[Gateways].sets = {"many": GatewaySet(members, 0)}
     node.worker.resolve = lambda host, *_: asked.append(host)
     for so_far in (100, 130, 130):
         node.addresses.look()

@@ -122,8 +122,8 @@ class GuardedWorld(World):
             self.used,
             user_lookup,
         )
-        self.worker.user_lookup = user_lookup
-        self.worker.authentication = self.auth
+        self.worker.features[UserLookup] = user_lookup
+        self.worker.features[Authentication] = self.auth
 
 
 class Challenge(NamedTuple):

@@ -169,7 +169,9 @@ def test_what_a_policy_asks(tmp_path):
     asked = Request(here.worker, request(), CALLER, 0)
     assert asked.source_group == -1
     assert asked.check_source_address(0) is None
-    here.worker.addresses.replace([[b"8", CALLER.host, b"32", b"0", b"udp", None, b"trunk"]])
+    here.worker.features[AddressGroups].replace(
+        [[b"8", CALLER.host, b"32", b"0", b"udp", None, b"trunk"]]
+    )
     assert asked.source_group == 8
     entry = asked.check_source_address(8)
     assert entry is not None

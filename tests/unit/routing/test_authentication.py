@@ -9,6 +9,7 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.features.auth.nonce import Nonces
+from proxy.features.policy_tools.toolbox import Toolbox
 from proxy.registrar.lookup import target_for
 from proxy.shm.nonce_table import NonceTable
 from proxy.sip.digest import NOBODY, ha1s_of
@@ -114,7 +115,7 @@ def test_who_guesses_does_not_keep_the_database_busy(here: GuardedWorld, alice: 
 
 def test_who_guesses_is_in_the_log(here: GuardedWorld) -> None:
     noted: list[str] = []
-    here.worker.toolbox.bans = SimpleNamespace(note_wrong_password=noted.append)
+    here.worker.features[Toolbox].bans = SimpleNamespace(note_wrong_password=noted.append)
     for user in (b"alice", b"Nobody"):
         assert Phone(here, user, b"guess").register() == 401
     guesser = Phone(here, b"alice", b"guess")
@@ -647,7 +648,9 @@ def test_only_hashes_that_some_user_has_are_asked_for(tmp_path: Path) -> None:
         assert [each.algorithm for each in alice.asked()] == names
     here.auth.offer((False, False, False))
     assert len(alice.asked()) == 2, "nobody is there yet"
-    here.worker.toolbox.find_password = here.auth.offer  # who gives passwords has all hashes
+    here.worker.features[
+        Toolbox
+    ].find_password = here.auth.offer  # who gives passwords has all hashes
     here.auth.offer((True, False, False))
     assert len(alice.asked()) == 2
 

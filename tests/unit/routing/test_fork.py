@@ -9,8 +9,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from proxy.api.server import Task
 from proxy.core.branch import best, grouped, merged_challenges, still_at, where_is
-from proxy.core.runner import Server
 from proxy.core.targets import target_reached
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.limits.bounds import BRANCHES
@@ -689,7 +689,7 @@ def test_a_call_whose_policy_fails_before_it_goes_on_leaves_its_profile(tmp_path
     policy = "request.join_profile('caller', 'alice'); raise KeyError"
     kit = with_policy(tmp_path, policy, profiles=["caller"])
     assert kit.request("INVITE", "sip:bob@example.com")[-1].message.status == 500
-    assert Server(kit.world.worker).profile_size("caller") == 0
+    assert Task(kit.world.worker).profile_size("caller") == 0
 
 
 @pytest.mark.parametrize(
@@ -710,9 +710,9 @@ def test_a_call_that_joins_a_profile_while_it_rings_leaves_it(tmp_path, then, st
     policy = f"outcome = request.relay(); request.join_profile('caller', 'alice'); {then}"
     kit = with_policy(tmp_path, policy, profiles=["caller"])
     invite = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
-    assert Server(kit.world.worker).profile_size("caller") == 1
+    assert Task(kit.world.worker).profile_size("caller") == 1
     kit.answer(invite, status), kit.hang_up()
-    assert Server(kit.world.worker).profile_size("caller") == 0
+    assert Task(kit.world.worker).profile_size("caller") == 0
     ((key, _),) = kit.world.dialog_table.scan(0, 99)[0]
     assert kit.world.worker.dialogs.open(key).record().end_code == code
 

@@ -11,7 +11,7 @@ import pytest
 
 from proxy.dialog.profiles import MOST_PLACES, Profiles, place_of
 from proxy.features.gateways.addresses import GatewayAddresses
-from proxy.features.gateways.failover import SHARE_WAIT_S
+from proxy.features.gateways.failover import SHARE_WAIT_S, Gateways
 from tests.unit.gateways.test_logins import (
     POLICY,
     TRUNK,
@@ -76,7 +76,7 @@ def test_a_prack_names_the_invite_as_its_receiver_has_seen_it(kit: PolicyKit) ->
 
 
 def test_the_log_has_the_first_refusal_of_a_login_and_the_tenth(kit: PolicyKit) -> None:
-    kit.world.worker.gateways.uniform, nonces = random.Random(1).random, set()
+    kit.world.worker.features[Gateways].uniform, nonces = random.Random(1).random, set()
     for _ in range(11):
         again = kit.answer(call(kit), 407, headers=challenge())[-1]
         nonces.add(said(again)[b"cnonce"])
@@ -272,7 +272,7 @@ def test_what_phones_have_said_before_is_no_answer_of_a_gateway(tmp_path: Path) 
 
 def test_routes_have_the_patience_of_their_own_set(tmp_path: Path) -> None:
     sets = {"a": {"table": "dr_gateways", "silence": 2}, "b": {"table": "dispatcher", "silence": 9}}
-    patience = with_policy(tmp_path, "pass", gateways=sets).world.worker.gateways.patience
+    patience = with_policy(tmp_path, "pass", gateways=sets).world.worker.features[Gateways].patience
     assert [patience[name].silence for name in ("", "a", "b")] == [2, 2, 9]
 
 
@@ -288,12 +288,12 @@ def test_who_is_no_gateway_any_more_is_not_known_as_one(tmp_path: Path) -> None:
     worker = kits[0].world.worker
     addresses = GatewayAddresses(worker)
     addresses.look()
-    assert worker.gateways.sources.find(there, b"") is not None
-    worker.gateways = kits[1].world.worker.gateways
+    assert worker.features[Gateways].sources.find(there, b"") is not None
+    worker.features[Gateways] = kits[1].world.worker.features.get(Gateways)
     for _ in range(2):
         addresses.look()
         kits[0].advance(31)
-    assert worker.gateways.sources.find(there, b"") is None
+    assert worker.features[Gateways].sources.find(there, b"") is None
 
 
 def test_two_gateways_at_one_address_are_told_apart_by_our_listener(tmp_path: Path) -> None:
@@ -345,7 +345,7 @@ def test_a_caller_has_the_routes_of_his_group(tmp_path: Path) -> None:
     body = "assert request.routes('030', group=0)\n"
     body += "request.reply(299 if request.routes('030') else 298)"
     kit = with_policy(tmp_path, body, gateways=TRUNK, routes={"030": ["north"]})
-    kit.world.worker.gateways.router.groups = {"bob@example.com": 7, "eve@example.net": 7}
+    kit.world.worker.features[Gateways].router.groups = {"bob@example.com": 7, "eve@example.net": 7}
     found = [kit.request("MESSAGE", "sip:1@example.com", caller=f"sip:{who}") for who in CALLERS]
     assert [sent[-1].message.status for sent in found] == [299, 298, 299, 298]
 

@@ -8,6 +8,7 @@ import pytest
 
 from proxy.features.lookups.http_lookup import Lookups
 from proxy.features.lookups.sql_query import SqlQueries
+from proxy.features.policy_tools.toolbox import Toolbox
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
 from workers.testing.configured import AnyTables
@@ -87,9 +88,13 @@ async def count_and_answer(request: Any) -> None:
 @pytest.mark.parametrize("uri", ["REGISTER sip:192.0.2.7", "OPTIONS sip:192.0.2.7"])
 def test_it_ends_here(tmp_path, alice, policy, uri):
     world, changed = World(tmp_path, policy=policy, listeners=OURS), []
-    world.worker.database = SqlQueries(lambda *asked: changed.append(asked), world.counters)
-    world.worker.lookups = Lookups(0, 0, changed.append, world.worker.pendings, world.counters)
-    tables = world.worker.toolbox.tables = AnyTables(world.worker, tmp_path)
+    world.worker.features[SqlQueries] = SqlQueries(
+        lambda *asked: changed.append(asked), world.counters
+    )
+    world.worker.features[Lookups] = Lookups(
+        0, 0, changed.append, world.worker.pendings, world.counters
+    )
+    tables = world.worker.features[Toolbox].tables = AnyTables(world.worker, tmp_path)
     elsewhere = Elsewhere(world)
     data = alice.request(*uri.split())
     assert world.deliver(data, ALICE, 1) == []

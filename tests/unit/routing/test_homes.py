@@ -10,7 +10,8 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.core.signing.signer import Signer
-from proxy.features.home_nodes.forwarding import Homes, is_private, still_there, ways_to
+from proxy.core.targets import is_private, ways_to
+from proxy.features.home_nodes.forwarding import Homes, still_there
 from proxy.features.push.wake_up import Waker
 from proxy.features.stored_requests.request_store import KeptRequests
 from proxy.registrar.binding import Binding, decode, encode
@@ -64,14 +65,14 @@ def test_the_phones_of_a_home_are_called_by_one_way_that_is_as_wanted_as_the_bes
     asked: Any = SimpleNamespace(message=invite(), from_home=False)
     found = phones(tmp_path, (1, 700), (2, 900), (3, 500), (2, 100))
     here = homes(BERLIN, {2: MUNICH, 3: MUNICH})
-    away, near = here.reach(asked, CALLED, found)
+    away, near = here.select_contacts(asked, CALLED, found)
     assert (away.uri, away.q, away.silence) == (CALLED, 900, 2.0)
     assert away.path.startswith(b"<sip:%b;lr;home=" % MUNICH)
     assert near.uri == b"sip:bob@10.0.0.0"
     near.sleeper = Sleeper._make([b""] * len(Sleeper._fields))
     assert here.towards(invite(), CALLED, near) is None, "who wakes up here is called from here"
     asked.from_home = True
-    assert here.reach(asked, CALLED, found) == [near], "it never goes back"
+    assert here.select_contacts(asked, CALLED, found) == [near], "it never goes back"
 
 
 def test_a_phone_of_another_home_is_no_more_wanted_than_it_is_there(tmp_path):
@@ -79,7 +80,7 @@ def test_a_phone_of_another_home_is_no_more_wanted_than_it_is_there(tmp_path):
     binding = Binding(b"sip:bob@10.0.0.1")
     binding.origin, binding.silent = 2, True  # it answers no pings
     here, (phone,) = homes(BERLIN, {2: MUNICH}), looked_up(tmp_path, [binding])
-    assert here.reach(asked, CALLED, [phone])[0].q < 0
+    assert here.select_contacts(asked, CALLED, [phone])[0].q < 0
     assert here.towards(invite(), CALLED, phone) is None, "it has not slept"
     phone.sleeper = Sleeper._make([b""] * len(Sleeper._fields))
     assert here.towards(invite(), CALLED, phone).q == phone.q
@@ -87,7 +88,7 @@ def test_a_phone_of_another_home_is_no_more_wanted_than_it_is_there(tmp_path):
 
 def test_a_home_knows_its_sisters_by_their_signature_for_this_very_call(tmp_path):
     asked: Any = SimpleNamespace(message=invite(), from_home=False)
-    (away,) = homes(BERLIN, {2: MUNICH}).reach(asked, CALLED, phones(tmp_path, (2, 1)))
+    (away,) = homes(BERLIN, {2: MUNICH}).select_contacts(asked, CALLED, phones(tmp_path, (2, 1)))
     munich = homes(MUNICH, {1: BERLIN})
     assert munich.vouches_for(invite(route=away.path))
     assert munich.vouches_for(invite(route=b"<sip:192.0.2.7;lr>, " + away.path))
@@ -121,7 +122,10 @@ def test_a_phone_that_another_home_reaches_is_there(tmp_path):
         (tmp_path / str(origin)).mkdir()
         found += looked_up(tmp_path / str(origin), [binding])
     worker = World(tmp_path).worker
-    worker.homes, worker.flows = homes(BERLIN, {2: MUNICH}), Flows([FlowTable.create(0, 7)])
+    worker.features[Homes], worker.flows = (
+        homes(BERLIN, {2: MUNICH}),
+        Flows([FlowTable.create(0, 7)]),
+    )
     assert [phone.origin for phone in still_there(worker, found)] == [2]
 
 
@@ -134,7 +138,7 @@ def test_a_sleeper_without_a_connection_is_there_for_what_wakes_him(tmp_path, me
     (folder := tmp_path / "node").mkdir()
     worker = World(folder, push=PushRules((b"apns",), 604_800)).worker
     kept = KeptRequests(worker, LocationTable.create(str(folder / "kept"), 9), 0)
-    worker.waker, worker.flows = Waker(worker, kept), Flows([FlowTable.create(0, 7)])
+    worker.features[Waker], worker.flows = Waker(worker, kept), Flows([FlowTable.create(0, 7)])
     asked = Request(worker, request(method), CALLER, 0)
     assert len(ways_to(worker, asked, CALLED, [phone])) == count
 
@@ -160,7 +164,7 @@ def two_homes(folder_of_all: Path, policy=None, **more: Any) -> tuple[World, Wor
         folder.mkdir()
         push = PushRules((b"apns",), 604_800)
         node = World(folder, script, listeners=(own.decode(),), node=number, push=push, **more)
-        node.worker.homes = Homes(
+        node.worker.features[Homes] = Homes(
             node.worker.signer, own, {3 - number: (MUNICH, BERLIN)[number - 1]}
         )
         nodes.append(node)
@@ -184,7 +188,7 @@ def test_a_message_of_our_own_goes_by_the_other_home_as_well(tmp_path):
 
 def test_a_message_of_our_own_is_another_transaction_for_each_home(tmp_path):
     berlin, _, _ = two_homes(tmp_path, telling)
-    berlin.worker.homes.others[3] = b"203.0.113.1:5060"
+    berlin.worker.features[Homes].others[3] = b"203.0.113.1:5060"
     payload, stamp = berlin.location.snapshot(b"bob@example.com")
     (desk,), (mobile,) = decode(payload), decode(payload)
     mobile.contact, mobile.origin = b"sip:bob@203.0.113.2", 3
@@ -249,7 +253,7 @@ def test_a_phone_that_wakes_up_at_another_home_rings_there_and_no_other(tmp_path
     berlin, munich, _ = two_homes(tmp_path)
     for number, node in enumerate((berlin, munich)):
         worker, table = node.worker, LocationTable.create(str(tmp_path / f"kept{number}"), 9)
-        worker.waker = Waker(worker, KeptRequests(worker, table, number))
+        worker.features[Waker] = Waker(worker, KeptRequests(worker, table, number))
     mobile, alice = (Telephone(name, address(PLACES["alice"])) for name in ("bob", "alice"))
     contact = "<sip:bob@192.0.2.9:{};pn-provider=apns;pn-param=T.a.voip;pn-prid=1>"
     berlin.deliver(mobile.register(contact=contact.format(5060)), mobile.at)

@@ -38,7 +38,7 @@ def kit(tmp_path):
     kit.register("sip:desk@example.com", "sip:desk@192.0.2.3:5060")
     table = LocationTable.create(str(tmp_path / "waking.table"), 4)
     worker = kit.world.worker
-    worker.kept = KeptRequests(worker, table, os.getpid())
+    worker.features[KeptRequests] = KeptRequests(worker, table, os.getpid())
     return kit
 
 
@@ -46,25 +46,25 @@ def kit(tmp_path):
 def test_a_call_is_kept_once_it_has_rung_for_a_second_and_until_it_is_answered(kit, status):
     _, invite = kit.request("INVITE", "sip:bob@example.com", listener=1)
     kit.answer(invite, 180)
-    assert not kit.world.worker.kept.rows()
+    assert not kit.world.worker.features[KeptRequests].rows()
     kit.advance(1.1)
-    (row,) = kit.world.worker.kept.rows()
+    (row,) = kit.world.worker.features[KeptRequests].rows()
     assert row.data.startswith(b"INVITE sip:bob@example.com ")
     assert (row.until, row.listener) == (kit.world.worker.wall + 20, 1)
     kit.answer(invite, status)
-    assert not kit.world.worker.kept.rows()
+    assert not kit.world.worker.features[KeptRequests].rows()
 
 
 def test_a_call_that_goes_elsewhere_is_kept_again(kit):
     _, invite = kit.request("INVITE", "sip:bob@example.com")
     kit.advance(1.1)
     (_, elsewhere) = kit.answer(invite, 486)
-    assert not kit.world.worker.kept.rows()
+    assert not kit.world.worker.features[KeptRequests].rows()
     kit.advance(1.1)
-    assert len(kit.world.worker.kept.rows()) == 1
+    assert len(kit.world.worker.features[KeptRequests].rows()) == 1
     kit.hang_up()
     kit.answer(elsewhere, 487)
-    assert not kit.world.worker.kept.rows()
+    assert not kit.world.worker.features[KeptRequests].rows()
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,7 @@ def test_nothing_but_new_calls_whose_policy_waits_is_kept(kit, method, user, tag
     )
     assert kit.world.layer.clients.of(method)
     kit.advance(1.1)
-    assert not kit.world.worker.kept.rows()
+    assert not kit.world.worker.features[KeptRequests].rows()
 
 
 def test_what_has_ended_leaves_the_table(kit):
@@ -94,12 +94,12 @@ def test_what_has_ended_leaves_the_table(kit):
         kit.advance(1.1)
         if answered:
             kit.answer(invite, 200)
-    assert len(worker.kept.table.scan(0, 1_000)[0]) == 2
-    worker.kept.sweep(alone(1, worker.wall + 1))
-    assert len(worker.kept.table.scan(0, 1_000)[0]) == 1
-    assert len(worker.kept.rows()) == 1
+    assert len(worker.features[KeptRequests].table.scan(0, 1_000)[0]) == 2
+    worker.features[KeptRequests].sweep(alone(1, worker.wall + 1))
+    assert len(worker.features[KeptRequests].table.scan(0, 1_000)[0]) == 1
+    assert len(worker.features[KeptRequests].rows()) == 1
     worker.set_time(worker.now, worker.wall_ms + 20_000)  # and no timer has fired: it has died
-    assert worker.kept.rows() == []
+    assert worker.features[KeptRequests].rows() == []
 
 
 def test_other_nodes_can_tell_which_state_of_a_row_is_the_last(kit):
@@ -107,14 +107,14 @@ def test_other_nodes_can_tell_which_state_of_a_row_is_the_last(kit):
     worker, seen = kit.world.worker, []
     _, invite = kit.request("INVITE", "sip:bob@example.com")
     kit.advance(1.1)
-    ((key, payload),) = worker.kept.table.scan(0, 1_000)[0]
+    ((key, payload),) = worker.features[KeptRequests].table.scan(0, 1_000)[0]
     seen.append(decode(payload)[0])
     kit.answer(invite, 200)
-    seen.append(decode(worker.kept.table.snapshot(key)[0])[0])
+    seen.append(decode(worker.features[KeptRequests].table.snapshot(key)[0])[0])
     assert 0 < seen[0].version < seen[1].version
     assert seen[0].origin == seen[1].origin == worker.registrar.rules.node
-    worker.kept.remove(b"never kept")
-    assert len(worker.kept.table.scan(0, 1_000)[0]) == 1
+    worker.features[KeptRequests].remove(b"never kept")
+    assert len(worker.features[KeptRequests].table.scan(0, 1_000)[0]) == 1
 
 
 def test_many_are_all_found_and_all_swept(kit, tmp_path):

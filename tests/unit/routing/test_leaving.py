@@ -8,6 +8,7 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.dialog.rules import DialogRules
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
 from tests.scenarios.flow import Flow
@@ -111,7 +112,7 @@ def test_who_has_the_call(tmp_path, case, leaves):
         at = b"192.0.2.7:5060" if "another" in case else b"192.0.2.2:5060"
         hear_elsewhere(flow, 486 if "failed" in case else 180, at)
     if "dead" in case:
-        worker.calls.take_over(flow.phones["alice"].invite)
+        worker.features[CallTracker].take_over(flow.phones["alice"].invite)
     flow.run(["reply desk 180", "reply desk 486"] if "desk" in case else [])
     node = 2 if "nobody" in case else 3 if "failed" in case else 1  # whose news are the latest
     worker.dialogs.store.rules = DialogRules(node=node, anycast="shared" not in case)
@@ -128,7 +129,7 @@ def test_any_phone_that_rings_for_a_living_node_leaves_it_the_call(tmp_path, pho
     call = worker.dialogs.open(b"x\0alice1")
     call.provisional(parse(rings.reply(180, "INVITE")), b"192.0.2.100:5060", rings.at.reach)
     if is_dead:
-        worker.calls.take_over(flow.phones["alice"].invite)
+        worker.features[CallTracker].take_over(flow.phones["alice"].invite)
     flow.run(["reply third 486"])
     assert any("<- INVITE" in line for line in flow.wait("0.6")) == is_dead
 

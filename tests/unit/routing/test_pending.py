@@ -195,7 +195,7 @@ class AskingTheWeb:
         self.world = World(folder, policy=self.policy)
         worker = self.world.worker
         self.lookups = Lookups(3, 7 << 32, self.take, worker.pendings, worker.counters)
-        worker.lookups = self.lookups
+        worker.features[Lookups] = self.lookups
         self.has_room = has_room
 
     def take(self, data: bytes) -> bool:
@@ -376,7 +376,7 @@ def test_the_database_has_the_time_that_the_policy_gives_it(kit):
         asked.append(question[3])
         office.database.ask(*question)
 
-    office.world.worker.database = SqlQueries(ask, office.world.worker.counters)
+    office.world.worker.features[SqlQueries] = SqlQueries(ask, office.world.worker.counters)
     for office.database.away, line in ((False, "299 3 "), (True, "299 0 no database can be asked")):
         assert office.request("OPTIONS", "sip:1@example.com")[-1].line == line
     assert asked == [2.5, 1.5] * 2

@@ -10,6 +10,7 @@ import pytest
 
 from proxy.constants import TLS, UDP
 from proxy.errors import ConfigError
+from proxy.features.auth.address_groups import AddressGroups
 from proxy.limits import bounds
 from proxy.sip.address import address_by
 from tests.unit.gateways.test_logins import by_callee
@@ -926,7 +927,7 @@ def test_an_address_counts_for_its_transport_and_pattern(
         f"request.reply(299, str(request.check_source_address(1, {pattern!r}) is not None))"
     )
     row = [b"1", b"192.0.2.1", b"32", b"0", b"tls", b"alice*", b""]
-    office.world.worker.addresses.replace([row])
+    office.world.worker.features[AddressGroups].replace([row])
     source = address("192.0.2.1:5061")
     if transport == TLS:
         source = address_by(source, TLS, 7, b"")

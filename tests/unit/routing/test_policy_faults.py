@@ -12,6 +12,10 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.core.policy_errors import TRACE_CHARACTERS, PolicyFaults, is_told, place_of
+from proxy.features.gateways.failover import Gateways
+from proxy.features.lookups.sql_query import SqlQueries
+from proxy.features.policy_tools.ratelimit import Ratelimit
+from proxy.features.policy_tools.toolbox import Toolbox
 from proxy.limits.bounds import POLICY_FAULTS
 from proxy.registrar.lookup import target_for
 from proxy.shm.cluster_page import ClusterPage
@@ -199,8 +203,8 @@ def test_a_tag_that_there_is_not(tmp_path: Path) -> None:
 def test_what_this_node_lacks_is_said(tmp_path: Path, call: str) -> None:
     kit = told_of(tmp_path, call)
     worker = kit.world.worker
-    worker.database = worker.pipes = worker.gateways = None
-    worker.toolbox.bans = worker.toolbox.figures = None
+    worker.features[SqlQueries] = worker.features[Ratelimit] = worker.features[Gateways] = None
+    worker.features[Toolbox].bans = worker.features[Toolbox].figures = None
     assert kit.request("INVITE", "sip:bob@192.0.2.2")[-1].message.status == 500
     assert LACKING[call] in kit.log[-1]
 

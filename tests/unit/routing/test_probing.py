@@ -41,7 +41,7 @@ class Probed:
 
     def state(self, what: int) -> int:
         """What the table says of the gateway."""
-        table = self.kit.world.worker.gateways.table
+        table = self.kit.world.worker.features[Gateways].table
         return table.get(table.find(self.name.encode()), what)
 
 
@@ -66,7 +66,10 @@ def test_any_answer_is_a_sign_of_life_but_503(tmp_path, status, misses):
     (asked,) = probed.ask()
     probed.kit.answer(asked, status)
     assert probed.state(MISSES) == misses
-    table, now_ms = probed.kit.world.worker.gateways.table, int(probed.kit.world.now * 1_000)
+    table, now_ms = (
+        probed.kit.world.worker.features[Gateways].table,
+        int(probed.kit.world.now * 1_000),
+    )
     assert table.time(table.find(b"north"), HEARD_AT) == (0 if misses else now_ms)
     probed.kit.advance(40)
     assert probed.state(MISSES) == misses, "it counts once"
@@ -91,7 +94,7 @@ def test_who_is_silent_three_times_is_down_until_it_answers_twice(tmp_path):
 
 def test_one_that_answers_calls_and_no_options_is_not_down(tmp_path):
     probed = Probed(tmp_path)
-    table = probed.kit.world.worker.gateways.table
+    table = probed.kit.world.worker.features[Gateways].table
     health.heard(table, table.find(b"north"), 1, 1)  # by a call
     for answers, is_down in ((False, 0), (True, 1)):
         if answers:
@@ -157,5 +160,7 @@ def test_who_has_been_taken_out_meanwhile_is_not_asked_or_heard(tmp_path):
     assert Probed(tmp_path, "another").ask() == []
     probed = Probed(tmp_path)
     (asked,), worker = probed.ask(), probed.kit.world.worker
-    worker.gateways = Gateways({}, worker.gateways.table, worker.gateways.uniform)
+    worker.features[Gateways] = Gateways(
+        {}, worker.features[Gateways].table, worker.features[Gateways].uniform
+    )
     assert (probed.kit.answer(asked, 200), probed.kit.log) == ([], [])

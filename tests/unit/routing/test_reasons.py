@@ -10,6 +10,7 @@ import pytest
 from proxy.api.request import Request
 from proxy.dialog.call_detail import Detail, call_detail
 from proxy.dialog.decoded import decode
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.limits.counters import BY_NAME
 from proxy.registrar.lookup import target_for
 from proxy.shm.history import Event, EventKind
@@ -285,7 +286,7 @@ def test_history_has_the_gateways_and_the_account_of_who_shows_no_name(tmp_path,
         "if await request.authorize('example.com', own=False): await request.relay_to('carriers')"
     )
     kit = with_policy(tmp_path, policy, users={"alice": "pw"}, gateways=CARRIERS)
-    kit.world.worker.calls = kit.world.worker.dialogs = None
+    kit.world.worker.features[CallTracker] = kit.world.worker.dialogs = None
     sent = kit.request("INVITE", BOB, password="pw", headers={"From": f"<sip:{shown}>;tag=a"})
     kit.answer(kit.answer(sent[-1], 503)[-1], 404)
     assert [(one.who, one.gateways) for one in kit.world.worker.log.kept] == [(who, b"north south")]

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from proxy.api.server import Task
 from proxy.constants import STREAM_LISTENERS, TCP
 from proxy.core.client_request import ClientRequest
 from proxy.core.local_names import Identity
-from proxy.core.runner import Server
+from proxy.features.policy_tools.toolbox import Toolbox
 from proxy.features.uac.policy_requests import Wanted, checked
 from proxy.limits.bounds import OWN_REQUEST_BYTES
 from proxy.registrar.lookup import lookup
@@ -88,7 +89,7 @@ def test_a_phone_gets_it_by_its_connection_while_that_is_open(tmp_path):
 
 def test_its_call_id_leads_the_answers_to_this_worker(tmp_path):
     kit = office(tmp_path)
-    kit.world.worker.toolbox.owns = lambda call_id: call_id[0] % 4 == 0
+    kit.world.worker.features[Toolbox].owns = lambda call_id: call_id[0] % 4 == 0
     found = set()
     for number in range(8):
         kit.register(f"sip:bob{number}@example.com", "sip:bob@192.0.2.2:5060")
@@ -162,7 +163,7 @@ def test_what_two_workers_or_nodes_do_at_the_same_moment_is_not_the_same(tmp_pat
         world = World(folder, node=node)
         world.counters = world.slots.counters(process)
         world.start_worker()
-        causes.add(Server(world.worker).cause())
+        causes.add(Task(world.worker).cause())
     assert len(causes) == 3
 
 

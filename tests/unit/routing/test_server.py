@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 
 from proxy.api.periodic_tasks import TimedWork
+from proxy.api.server import Server, Task, every
 from proxy.core.pending import Pending
-from proxy.core.runner import Server, every
-from proxy.features.lookups.http_lookup import HttpAnswer
+from proxy.features.lookups.http_lookup import HttpAnswer, Lookups
+from proxy.features.policy_tools.toolbox import Toolbox
 from proxy.shm.named_words import NamedWords
 from proxy.shm.timed_runs import TimedRuns
 from tests.scenarios import policies
@@ -33,7 +34,7 @@ def run(kit: PolicyKit, work: Callable[[Server], Awaitable[object]]) -> list[obj
     async def noted(server: Server) -> None:
         came.append(await work(server))
 
-    Server(kit.world.worker).start(noted)
+    Task(kit.world.worker).start(noted)
     return came
 
 
@@ -53,7 +54,7 @@ def test_work_waits_and_asks(kit):
 
 
 def test_without_lookups_the_web_gives_no_answer(kit):
-    kit.world.worker.lookups = None
+    kit.world.worker.features[Lookups] = None
 
     async def work(server: Server) -> object:
         return await server.http_get("http://192.0.2.80/bans")
@@ -77,7 +78,7 @@ def test_it_knows_phones_that_take_no_calls(kit):
     bob = Telephone("bob", address("192.0.2.2:5060"))
     kit.world.core.policy = policies.with_registrar(policies.mute)
     kit.world.deliver(bob.register(headers="Allow: MESSAGE"), bob.at)
-    assert len(Server(kit.world.worker).lookup("sip:bob@example.com")) == 1
+    assert len(Task(kit.world.worker).lookup("sip:bob@example.com")) == 1
 
 
 def test_its_log_lines_name_no_call(kit):
@@ -123,7 +124,7 @@ def test_work_that_is_for_another_node_holds_up_no_other(kit):
     works.use([every(1, "vip")(theirs), ours])
     for passed, counted in ((2.4, 2), (0.2, 2), (0, 4)):
         works.look()
-        assert kit.world.worker.toolbox.figures == {"ours": counted}
+        assert kit.world.worker.features[Toolbox].figures == {"ours": counted}
         kit.advance(passed)
 
 

@@ -29,7 +29,9 @@ class Node(World):
         listeners = ("192.0.2.100:5060", "192.0.2.100:5070")
         super().__init__(folder, policy, capacity=capacity, listeners=listeners)
         self.asked: list[tuple[int, Fields, Pending]] = []
-        self.worker.remote = SqlOnlyClient(self.worker, self.ask, b"Retry-After: 7\r\n")
+        self.worker.features[SqlOnlyClient] = SqlOnlyClient(
+            self.worker, self.ask, b"Retry-After: 7\r\n"
+        )
         self.alice = Telephone("alice", ALICE)
 
     def ask(self, kind: int, fields: Fields, pending: Pending) -> None:
@@ -133,7 +135,7 @@ def test_what_was_looked_up_is_forgotten_five_seconds_after_the_last_time(node):
         node.answer(StorageResult(Status.ANSWERED, [[encode([binding])]]))
         node.wait(1)
     for since, users in ((5.9, "bob carol dave"), (7.1, "bob"), (7.9, "bob"), (8.0, "")):
-        node.worker.remote.expire(node.started + since)
+        node.worker.features[SqlOnlyClient].expire(node.started + since)
         known = sorted(key.partition(b"@")[0].decode() for key, _ in node.location.scan(0, 999)[0])
         assert known == users.split()
 
@@ -141,7 +143,7 @@ def test_what_was_looked_up_is_forgotten_five_seconds_after_the_last_time(node):
 def test_a_record_without_room_is_counted_and_no_error(node):
     record = encode([Binding(b"sip:bob@192.0.2.2:5060")])
     for number in range(node.location.capacity + 1):
-        node.worker.remote.keep(b"%d" % number, record)
+        node.worker.features[SqlOnlyClient].keep(b"%d" % number, record)
     assert node.worker.registrar.faults.full == 1
 
 

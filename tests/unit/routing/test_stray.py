@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.limits.bounds import SPIRALS
 from proxy.sip.address import Address
 from tests.scenarios.flow import Flow
@@ -198,7 +199,7 @@ def test_a_call_that_was_hidden_is_cancelled_as_that_by_a_worker_that_hides_noth
     invite = kit.request("INVITE", BOB)[-1]
     kit.answer(invite, 180)
     kit.world.start_worker()
-    kit.world.worker.hides = False  # its policy is another
+    kit.world.worker.features[TopologyHiding].used_by_policy = False  # its policy is another
     assert [each.header("Call-ID") for each in kit.hang_up()] == [invite.header("Call-ID")]
 
 

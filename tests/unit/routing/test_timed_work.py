@@ -6,6 +6,7 @@ import pytest
 
 from proxy.api.periodic_tasks import TimedWork
 from proxy.errors import ConfigError
+from proxy.features.policy_tools.toolbox import Toolbox
 from proxy.shm.named_words import NamedWords
 from proxy.shm.timed_runs import TimedRuns
 from tests.shm.shm_family import killed_at
@@ -13,7 +14,7 @@ from workers.settings.policy_script import load_policy
 from workers.testing.policy_kit import PolicyKit
 
 SCRIPT = """
-from proxy.core.runner import every
+from proxy.api.server import every
 
 @every(300)
 async def fetch_bans(server):
@@ -43,7 +44,7 @@ def test_it_runs_by_the_clock(kit):
     assert kit.banned == {}
     kit.advance(1)
     assert kit.banned == {"192.0.2.9": 900}
-    begun = kit.world.worker.toolbox.tables["begun"]
+    begun = kit.world.worker.features[Toolbox].tables["begun"]
     kit.advance(299)
     assert begun.get("runs") == 1
     kit.advance(1)
@@ -55,7 +56,7 @@ def test_only_the_node_that_has_the_tag_runs_it(kit, tmp_path):
     worker, runs = kit.world.worker, TimedRuns(NamedWords.create(None, 4), 1)
     works = TimedWork(worker, runs, lambda row: True, tags.__contains__)
     works.use(load_policy(tmp_path / "policy.py").works)
-    begun = worker.toolbox.tables["begun"]
+    begun = worker.features[Toolbox].tables["begun"]
     works.look()
     assert (begun.get("runs"), begun.get("slow")) == (1, None)
     tags.add("vip")
@@ -81,7 +82,9 @@ def test_what_a_dead_worker_has_begun_runs_again_until_the_policy_has_none(kit, 
 
 def test_it_never_runs_twice_at_a_time(kit):
     kit.advance(80)
-    assert kit.world.worker.toolbox.tables["begun"].get("slow") == 4  # at 1, 26, 51 and 76
+    assert (
+        kit.world.worker.features[Toolbox].tables["begun"].get("slow") == 4
+    )  # at 1, 26, 51 and 76
     assert kit.log[0].startswith("policy failed")
     assert "'work': 'slow'" in kit.log[0]
     assert kit.count("sipherd:timed_runs") == 5

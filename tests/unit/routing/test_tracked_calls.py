@@ -15,6 +15,7 @@ from proxy.dialog.layout import BYE_TO_CALLEE, LEG_ELSEWHERE
 from proxy.dialog.rules import DialogRules
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.within import Content
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.uac.dialog_requests import END_HEADERS
 from proxy.shm.cluster_page import ClusterPage
 from proxy.sip.message import parse
@@ -76,7 +77,7 @@ def test_a_policy_says_how_long_a_call_may_last(tmp_path: Path, steps: list[str]
     """And who is pinged, and which node acts; also once the call has a record."""
     policy = "\n".join(f"request.{step}" for step in (*steps, "relay()"))
     kit = with_policy(tmp_path, policy, profiles=["caller"])
-    kit.world.worker.transfers = True  # then more is kept of a call
+    kit.world.worker.features[CallTracker].stores_sdp = True  # then more is kept of a call
     invite = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
     assert invite.header("Record-Route"), "or its BYE would not come by us"
     kit.answer(invite, 200)

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from proxy.core.pending import LATE, Pending
+from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.nonce import Nonces
 from proxy.features.auth.result_cache import ABSENT, FOUND
 from proxy.features.auth.user_lookup import Inquiry
@@ -265,7 +266,9 @@ def test_a_database_that_is_slow_is_not_away_and_its_late_answers_count(workers)
 
 def test_a_database_is_slow_for_as_long_as_it_says_something(workers):
     users = workers[0].auth.user_lookup
-    question = users.worker.authentication.question(b"alice", b"example.com", b"example.com")
+    question = users.worker.features[Authentication].question(
+        b"alice", b"example.com", b"example.com"
+    )
     users.is_back()
     for seconds, is_away in ((1.9, False), (0.1, True)):
         workers[0].wait(seconds)

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from proxy.api.request import request_from
+from proxy.core.proxy_request import request_from
 from proxy.core.stateless import ack_passed_on, send_ack
 from proxy.limits import counters
 from proxy.registrar.lookup import target_for

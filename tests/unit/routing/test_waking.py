@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from proxy.api.server import Task
 from proxy.constants import STREAM_LISTENERS, TCP
 from proxy.core.local_names import Identity
-from proxy.core.runner import Server
-from proxy.features.lookups.http_lookup import PUSH_URL, HttpAnswer, HttpLookup
+from proxy.features.lookups.http_lookup import PUSH_URL, HttpAnswer, HttpLookup, Lookups
 from proxy.features.push.wake_up import Waker, caller_shown
 from proxy.features.stored_requests.request_store import KeptRequests
 from proxy.registrar.push import PushRules
@@ -54,9 +54,9 @@ class Phones:
             [b"example.com"], push=PushRules((b"apns",), 604_800), expires_jitter=0.0
         )
         worker.flows = Flows([self.open])
-        worker.lookups = self.kit.web
-        worker.kept = KeptRequests(worker, self.table, process)
-        worker.waker = Waker(worker, worker.kept)
+        worker.features[Lookups] = self.kit.web
+        worker.features[KeptRequests] = KeptRequests(worker, self.table, process)
+        worker.features[Waker] = Waker(worker, worker.features.get(KeptRequests))
 
     def register(
         self, token: str = TOKEN, port: int = 0, connects: bool = True, outbound: str = ""
@@ -91,7 +91,7 @@ class Phones:
     @property
     def waiting(self) -> int:
         """How many requests wait."""
-        return len(self.kit.world.worker.kept.rows())
+        return len(self.kit.world.worker.features[KeptRequests].rows())
 
     @property
     def pushes(self) -> list[dict[str, str]]:
@@ -490,7 +490,7 @@ def test_the_push_service_may_take_its_time(phones, comes):
             asked.append((HttpLookup(), question))
             return asked[-1][0]
 
-    phones.kit.world.worker.lookups = Slow()
+    phones.kit.world.worker.features[Lookups] = Slow()
     assert statuses(phones.kit.request("INVITE", "sip:bob@example.com")) == [100]
     answer, question = asked[0]
     assert question[2:4] == ("application/json", 10.0)
@@ -531,13 +531,15 @@ def test_a_caller_hears_at_once_that_somebody_has_to_wake_up(phones):
 def test_work_by_the_clock_knows_who_can_be_woken(phones, token):
     phones.register(token=token)
     phones.sleep()
-    found = Server(phones.kit.world.worker).lookup("sip:bob@example.com")
+    found = Task(phones.kit.world.worker).lookup("sip:bob@example.com")
     assert len([each for each in found if b":5062" in each.uri]) == bool(token)
 
 
 def test_a_full_table_refuses(phones, monkeypatch):
     phones.sleep()
-    monkeypatch.setattr(phones.kit.world.worker.kept, "keep", lambda *_: False)
+    monkeypatch.setattr(
+        phones.kit.world.worker.features.get(KeptRequests), "keep", lambda *_: False
+    )
     assert statuses(phones.kit.request("INVITE", "sip:bob@example.com")) == [100, 480]
     assert phones.pushes == []
     assert phones.kit.count("sipherd:pushes_refused") == 1
@@ -547,7 +549,7 @@ def test_the_next_worker_goes_on(phones):
     phones.sleep()
     kit = phones.kit
     kit.request("INVITE", "sip:bob@example.com")
-    (row,) = phones.kit.world.worker.kept.rows()
+    (row,) = phones.kit.world.worker.features[KeptRequests].rows()
     kit.world.start_worker()
     phones.prepare(os.getpid() + 1)
     kit.world.core.receive_batch([(row.listener, row.sockaddr, 0, row.data)])
@@ -564,7 +566,7 @@ def test_the_next_worker_waits_no_longer_than_the_first_would_have(phones):
     phones.sleep()
     kit = phones.kit
     kit.request("INVITE", "sip:bob@example.com")
-    (row,) = kit.world.worker.kept.rows()
+    (row,) = kit.world.worker.features[KeptRequests].rows()
     kit.advance(15)
     kit.world.start_worker()
     phones.prepare(os.getpid() + 1)
@@ -577,7 +579,7 @@ def test_who_cannot_be_reached_by_his_connection_is_not_there(tmp_path):
     phones = Phones(tmp_path)
     phones.register(token="")
     phones.kit.world.unreachable |= {phones.way}
-    phones.kit.world.worker.waker = None
+    phones.kit.world.worker.features[Waker] = None
     sent = phones.kit.request("INVITE", "sip:bob@example.com")
     assert statuses(sent)[-1] == 480
 
@@ -585,5 +587,7 @@ def test_who_cannot_be_reached_by_his_connection_is_not_there(tmp_path):
 def test_nothing_is_kept_in_a_row_that_is_locked(phones):
     table, world = phones.table, phones.kit.world
     table.acquire(table.hash_of(b"key") & table.stripe_mask)
-    assert not world.worker.kept.keep(b"key", relay_of(world, request()), world.worker.wall + 9)
+    assert not world.worker.features[KeptRequests].keep(
+        b"key", relay_of(world, request()), world.worker.wall + 9
+    )
     table.arena.unlock(table.stripe_at(table.hash_of(b"key")))

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from proxy.core.privacy import is_nobody, realm_shown
+from proxy.features.gateways.failover import Gateways
 from proxy.sip.uri import parse_uri
 from tests.examples.transcript import EXAMPLES
 from tests.unit.routing.bench import request, with_policy
@@ -26,9 +27,9 @@ def test_whom_the_operator_trusts_is_told(trusted: str, status: int, dies: bool)
     *_, invite = kit.request("INVITE", "sip:bob@example.com", source=CARRIER, headers=HIDDEN)
     assert invite.header("P-Asserted-Identity") is None
     if dies:
-        gateways = kit.world.worker.gateways
+        gateways = kit.world.worker.features.get(Gateways)
         kit.world.start_worker()
-        kit.world.worker.gateways = gateways
+        kit.world.worker.features[Gateways] = gateways
     if trusted == "address":
         kit.add_address(0, "198.51.100.50", port=5060)
     *_, answer = kit.answer(invite, status, headers={**HIDDEN, "Contact": "<sip:bob@10.0.0.7>"})

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.dialog.decoded import DialogRecord, encode
+from proxy.features.auth.authentication import Authentication
 from proxy.limits import bounds
 from proxy.limits.bounds import WATCHERS
 from proxy.registrar.expire import ExpiryHorizon, alone
@@ -446,7 +447,7 @@ def test_nobody_watches_who_does_not_exist_or_is_of_another_domain(known):
 
 def test_a_lamp_for_an_alias_is_that_of_the_user(known):
     assert subscribe_with_password(known, "reception") == 200
-    known.world.worker.authentication = None
+    known.world.worker.features[Authentication] = None
     ring(known, "101", "102")
     assert known.phones["101"].lamps == {"reception": "early"}
     assert b'entity="sip:reception@example.com"' in known.phones["101"].notified[-1].body

@@ -13,8 +13,11 @@ import orjson
 import pytest
 
 from proxy.core.pending import LATE, Pending
+from proxy.features.auth.address_groups import AddressGroups
+from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.result_cache import ABSENT, FOUND, AnswerCache
 from proxy.features.auth.user_queries import subscriber_key
+from proxy.features.policy_tools.toolbox import Toolbox
 from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.storage.kinds import Kind, Status
 from tests.scenarios.world import World
@@ -254,8 +257,8 @@ def test_addresses_and_the_dialplan_hold_for_all_and_one_worker_tells_the_mistak
         tables.lists.publish(ADDRESSES, rows)
         for each in workers:
             each.lists.refresh()
-            assert each.world.worker.addresses.group_of("192.0.2.9", 5060) == 4
-            assert each.world.worker.toolbox.dialplan.translate("110", 3).number == b"112"
+            assert each.world.worker.features[AddressGroups].group_of("192.0.2.9", 5060) == 4
+            assert each.world.worker.features[Toolbox].dialplan.translate("110", 3).number == b"112"
             assert each.lists.seen[ADDRESSES] == tables.lists.generation(ADDRESSES)
     assert sum("ignored" in line for line in lines) == 4, "the rows, and how many they are"
     assert sum("row ignored table=dialplan" in line for line in lines) == 1
@@ -277,10 +280,14 @@ def test_who_serves_takes_a_long_list_over_in_steps_and_once(
     monkeypatch.setattr("proxy.features.auth.address_groups.ROWS_AT_ONCE", 1)
     for _ in range(2):
         worker.lists.tick()
-        groups.append(worker.world.worker.addresses.group_of("192.0.2.9", 5060))
+        groups.append(worker.world.worker.features[AddressGroups].group_of("192.0.2.9", 5060))
     for _ in range(9):
         worker.world.wait(0.1)
-    assert [*groups, worker.world.worker.addresses.group_of("192.0.2.9", 5060)] == [-1, -1, 4]
+    assert [*groups, worker.world.worker.features[AddressGroups].group_of("192.0.2.9", 5060)] == [
+        -1,
+        -1,
+        4,
+    ]
     *each, all_of_them = (line.partition("]: ")[2] for line in lines if "ignored" in line)
     assert ["nowhere" in line for line in each] == [True, True]
     assert all_of_them == "rows ignored table=address rows=3\n"
@@ -332,7 +339,7 @@ def test_only_hashes_that_the_users_have_are_offered(child, tables):
         lists.looked(pending)
         wanted = (305.0, True) if status == Status.FAILED else (10.0, False)
         assert (lists.look_at, lists.has_looked) == wanted
-    lists.worker.authentication = None  # the database is there for something else
+    lists.worker.features[Authentication] = None  # the database is there for something else
     lists.offer()
     assert len(offered) == 2
 

@@ -10,6 +10,7 @@ import pytest
 
 from proxy.dialog.due import Intervals
 from proxy.features.auth.authentication import AuthenticationRules
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.limits.algorithms import RED, SBT
 from proxy.limits.feedback import Gains
 from proxy.limits.source import source_of
@@ -170,7 +171,7 @@ def test_a_worker_has_one_clock_for_all_that_it_writes(child, tmp_path_factory):
     """Two could give the same version twice."""
     worker = World(tmp_path_factory.mktemp("world")).worker
     track_calls(child, worker)
-    assert worker.calls.tracker.store.clock is worker.clock
+    assert worker.features[CallTracker].tracker.store.clock is worker.clock
 
 
 def test_calls_and_who_watches_them_are_of_the_profiles_and_the_tag(config, child):

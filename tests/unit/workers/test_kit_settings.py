@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 
 from proxy.errors import SipherdError
+from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.lookups.http_lookup import PUSH_URL
+from proxy.features.media.anchoring import Anchoring
 from proxy.sip.description import description_of
 from workers.policy_kit import PolicyKit
 from workers.testing.policy_kit import as_datagram, credentials
@@ -167,7 +169,7 @@ def test_pipes_and_profiles_have_the_names_and_limits_of_the_file(kit):
 def test_the_media_of_a_call_passes_an_engine(kit, media, named):
     more = f"[dialog]\nenabled = true\n[media]\nmusic = '/wait.wav'\n{media}\n"
     office = kit(more)
-    assert office.world.worker.media.music == "/wait.wav"
+    assert office.world.worker.features[Anchoring].music == "/wait.wav"
     office.register("sip:bob@office.example", "sip:bob@192.0.2.2:5060")
     _, invite = office.receive(CALL + "c=IN IP6 2001:db8::1\n")
     assert description_of(invite.message).count(b"c=IN %b\r\n" % named) == 2
@@ -191,7 +193,7 @@ def test_one_address_is_a_group_of_its_own(kit):
     office, hosts = kit(), ("192.0.2.9", "2001:db8::9", "192.0.2.8", "2001:db8::8")
     for host in hosts[:2]:
         office.add_address(2, host)
-    group_of = office.world.worker.addresses.group_of
+    group_of = office.world.worker.features[AddressGroups].group_of
     assert [group_of(host, 5060) == 2 for host in hosts] == [True, True, False, False]
 
 

@@ -8,6 +8,12 @@ from typing import Any
 
 import pytest
 
+from proxy.features.auth.authentication import Authentication
+from proxy.features.auth.user_lookup import UserLookup
+from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.policy_tools.ratelimit import Ratelimit
+from proxy.features.policy_tools.toolbox import Toolbox
+from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.limits.algorithms import RED
 from proxy.limits.source import source_of
 from proxy.sip.digest_algorithms import MD5
@@ -21,16 +27,19 @@ from workers.udp.revision import Revision
 # Which part of a worker follows a setting: (section, setting, another value), and what it is then.
 # fmt: off
 FOLLOWED: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] = {
-    ("auth", "algorithms", ("MD5",)): (lambda w: w.authentication.rules.algorithms, (MD5,)),
-    ("auth", "allow_rfc2069", True): (lambda w: w.authentication.rules.allow_rfc2069, True),
-    ("auth", "bind_source", True): (lambda w: w.authentication.nonces.binds_source, True),
-    ("auth", "cache_ttl", 70): (lambda w: w.user_lookup.answers.ttl, 70),
-    ("auth", "check_uri", False): (lambda w: w.authentication.rules.check_uri, False),
-    ("auth", "negative_ttl", 7): (lambda w: w.user_lookup.answers.negative_ttl, 7),
-    ("auth", "nonce_lifetime", 60): (lambda w: w.authentication.nonces.lifetime_ms, 60_000),
-    ("auth", "qop", "auth-int"): (lambda w: w.authentication.rules.qop, b"auth-int"),
-    ("auth", "realm", "voice"): (lambda w: w.authentication.rules.realm, b"voice"),
-    ("auth", "stale_seconds", 700): (lambda w: w.user_lookup.answers.stale_seconds, 700),
+    ("auth", "algorithms", ("MD5",)): (
+        lambda w: w.features[Authentication].rules.algorithms, (MD5,)),
+    ("auth", "allow_rfc2069", True): (
+        lambda w: w.features[Authentication].rules.allow_rfc2069, True),
+    ("auth", "bind_source", True): (lambda w: w.features[Authentication].nonces.binds_source, True),
+    ("auth", "cache_ttl", 70): (lambda w: w.features[UserLookup].answers.ttl, 70),
+    ("auth", "check_uri", False): (lambda w: w.features[Authentication].rules.check_uri, False),
+    ("auth", "negative_ttl", 7): (lambda w: w.features[UserLookup].answers.negative_ttl, 7),
+    ("auth", "nonce_lifetime", 60): (
+        lambda w: w.features[Authentication].nonces.lifetime_ms, 60_000),
+    ("auth", "qop", "auth-int"): (lambda w: w.features[Authentication].rules.qop, b"auth-int"),
+    ("auth", "realm", "voice"): (lambda w: w.features[Authentication].rules.realm, b"voice"),
+    ("auth", "stale_seconds", 700): (lambda w: w.features[UserLookup].answers.stale_seconds, 700),
     ("dialog", "automatic", False): (lambda w: w.dialogs.store.rules.automatic, False),
     ("dialog", "default_timeout", 600): (lambda w: w.dialogs.store.rules.default_timeout, 600),
     ("dialog", "delete_delay", 7): (lambda w: w.dialogs.store.rules.intervals.delete_delay, 7),
@@ -40,13 +49,14 @@ FOLLOWED: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] = {
     ("dialog", "reinvite_ping_interval", 301): (
         lambda w: w.dialogs.store.rules.intervals.reinvite_ping, 301),
     ("dialog", "when_full", "refuse"): (lambda w: w.dialogs.store.rules.refuse_when_full, True),
-    ("flood", "remove_latency", 77): (lambda w: w.toolbox.bans._seconds, 77),
+    ("flood", "remove_latency", 77): (lambda w: w.features[Toolbox].bans._seconds, 77),
     ("flood", "trusted", ("192.0.2.0/24",)): (
-        lambda w: source_of("192.0.2.9") in w.toolbox.bans._trusted, True),
-    ("flood", "wrong_passwords", 9): (lambda w: w.toolbox.bans._wrong_passwords, 9),
+        lambda w: source_of("192.0.2.9") in w.features[Toolbox].bans._trusted, True),
+    ("flood", "wrong_passwords", 9): (lambda w: w.features[Toolbox].bans._wrong_passwords, 9),
     ("limits", "timer_c_seconds", 200): (lambda w: w.timer_c, 200.0),
     ("limits", "transactions", 4_000): (lambda w: w.layer.capacity, 4_000),
-    ("metrics", "counters", ("abroad",)): (lambda w: [*w.toolbox.figures.values()], ["abroad"]),
+    ("metrics", "counters", ("abroad",)): (
+        lambda w: [*w.features[Toolbox].figures.values()], ["abroad"]),
     ("node", "domains", ("c.example",)): (lambda w: w.registrar.rules.domains.first, b"c.example"),
     ("overload", "answers_per_second", 77): (lambda w: w.shedder.answers, 77.0),
     ("overload", "retry_after", 33): (lambda w: w.shedder.retry_after, 33),
@@ -55,7 +65,7 @@ FOLLOWED: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] = {
     ("push", "max_expires", 7_000): (lambda w: w.registrar.rules.push.max_expires, 7_000),
     ("push", "seconds", 9): (lambda w: w.registrar.rules.push.patience, 9.0),
     ("push", "services", ("fcm",)): (lambda w: w.registrar.rules.push.providers, (b"fcm",)),
-    ("ratelimit", "default_algorithm", "RED"): (lambda w: w.pipes._default, RED),
+    ("ratelimit", "default_algorithm", "RED"): (lambda w: w.features[Ratelimit]._default, RED),
     ("registrar", "cseq_delay", 5): (lambda w: w.registrar.rules.cseq_delay, 5),
     ("registrar", "default_expires", 900): (lambda w: w.registrar.rules.default_expires, 900),
     ("registrar", "expires_jitter", 0.3): (lambda w: w.registrar.rules.expires_jitter, 0.3),
@@ -131,11 +141,16 @@ async def find_password(user, domain): return None
         file.write_text(text.format(act))
         script, worker = load_policy(file), here.worker
         Revision(child, script).hold(worker, IDLE)
-        assert (worker.on_reply, worker.toolbox.find_password) == (
+        assert (worker.on_reply, worker.features[Toolbox].find_password) == (
             script.on_reply,
             script.find_password,
         )
-        found.append((worker.hides, worker.transfers))
+        found.append(
+            (
+                worker.features[TopologyHiding].used_by_policy,
+                worker.features[CallTracker].stores_sdp,
+            )
+        )
     assert found == [(True, False), (False, True), (False, False)]
 
 

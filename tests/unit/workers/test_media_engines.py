@@ -33,7 +33,7 @@ def test_an_engine_is_switched_off_for_all_workers(child, tmp_path: Path):
     worker = World(tmp_path / "w").worker
     follower = EngineFollower(child, worker, EngineSockets(lambda *_: None))
     follower.use(engine_sets(child.config.media, {}), "")
-    media = worker.media
+    media = worker.features.get(Anchoring)
     assert isinstance(media, Anchoring)
     commands = Commands(child)
 
@@ -91,7 +91,7 @@ def test_workers_follow_what_another_node_was_told_and_ask_who_is_silent(child, 
     for _ in range(2):  # as two workers that had one pid
         follower = EngineFollower(child, worker, sockets)
         follower.use(sets, "")
-        worker.media.engines.note("192.0.2.8:2223", True)
+        worker.features[Anchoring].engines.note("192.0.2.8:2223", True)
         follower.look()
     assert all(each.endswith(b" d7:command4:pinge") for each in sent)
     assert len(set(sent)) == len(sent) > 1, "an engine repeats its answer to a cookie that it knows"
@@ -99,8 +99,10 @@ def test_workers_follow_what_another_node_was_told_and_ask_who_is_silent(child, 
     use(0, sets[0][0], False, known, worker.wall_ms)
     follower.look()
     assert not is_used_anywhere(sets, sets[0][0], known)
-    assert worker.media.engines.choice(b"call").next(worker.wall_ms) is None
-    assert child.tables.gateways.get(worker.media.engines.members["192.0.2.7:2223"].row, DISABLED)
+    assert worker.features[Anchoring].engines.choice(b"call").next(worker.wall_ms) is None
+    assert child.tables.gateways.get(
+        worker.features[Anchoring].engines.members["192.0.2.7:2223"].row, DISABLED
+    )
 
 
 def test_engines_of_the_table_join_those_of_the_file():

@@ -11,6 +11,7 @@ import pytest
 from proxy.core.local_names import Identity
 from proxy.dialog.rules import DialogRules
 from proxy.errors import BadFrame
+from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.sip.address import Address
 from proxy.sip.message import parse
 from tests.scenarios.flow import Flow
@@ -207,7 +208,7 @@ def test_an_invite_within_a_call_waits_for_the_news_of_that(node):
 def test_what_is_within_a_hidden_call_waits_for_the_news_of_that(tmp_path, policy, method):
     """Only the record says where the callee is."""
     node = Node(tmp_path, f"policy={policy}")
-    node.world.worker.hides = True
+    node.world.worker.features[TopologyHiding].used_by_policy = True
     node.flow.run(["reply bob 200"])
     store = node.world.worker.dialogs.store
     ((key, call),) = store.table.scan(0, 100)[0]
@@ -221,9 +222,9 @@ def test_what_is_within_a_hidden_call_waits_for_the_news_of_that(tmp_path, polic
     broken = request.replace(request.split()[1], b"sip:192.0.2.100;=;th=2")
     assert node.gets(broken) == 0, "it is refused here, and the worker lives on"
     assert store.remove(key, store.read(key)[1])
-    node.world.worker.hides = False
+    node.world.worker.features[TopologyHiding].used_by_policy = False
     assert node.gets(request) == 0, "who hides no calls hears of none"
-    node.world.worker.hides = True
+    node.world.worker.features[TopologyHiding].used_by_policy = True
     assert node.siblings.takes(0, PHONE, request)
     assert node.told() == 0
     store.write(key, 0, call)

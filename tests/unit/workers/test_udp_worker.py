@@ -24,14 +24,27 @@ from proxy.cluster.destinations import Destinations
 from proxy.constants import STREAM_LISTENERS, TCP, TLS, UDP
 from proxy.core.local_names import Identity
 from proxy.core.pending import Pending
+from proxy.core.registry import Features
 from proxy.core.signing.signer import Signer
 from proxy.dialog.layout import LEG_LOST
 from proxy.errors import ConfigError
+from proxy.features.auth.address_groups import AddressGroups
+from proxy.features.auth.authentication import Authentication
+from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.auth.user_queries import ALIAS, SUBSCRIBER, URIS
 from proxy.features.b2bua.resume import resume
+from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.gateways.failover import Gateways
 from proxy.features.gateways.registration import GatewayRegistration
-from proxy.features.lookups.http_lookup import HttpQuestion
-from proxy.features.stored_requests.request_store import Row
+from proxy.features.home_nodes.forwarding import Homes
+from proxy.features.lookups.http_lookup import HttpQuestion, Lookups
+from proxy.features.lookups.sql_query import SqlQueries
+from proxy.features.media.anchoring import Anchoring
+from proxy.features.policy_tools.toolbox import Toolbox
+from proxy.features.push.wake_up import Waker
+from proxy.features.sql_location.delayed_responses import DelayedAnswers
+from proxy.features.sql_location.sql_only import SqlOnlyClient
+from proxy.features.stored_requests.request_store import KeptRequests, Row
 from proxy.gateways.gateway import GatewayEntry
 from proxy.gateways.route_book import RouteBook
 from proxy.limits.counters import INBOX_FULL, RECEIVED_DATAGRAMS, TURNS
@@ -157,17 +170,19 @@ def test_a_reload_takes_over_engines_and_names_though_the_gateways_stay(child, t
     worker = FakeWorker(folder, Script(nobody), dialogs=calls).worker
     engines = EngineFollower(child, worker, EngineSockets(lambda fd, reads, writes: None))
     follower = GatewayFollower(child, worker, engines)
-    gateways = worker.gateways
+    gateways = worker.features.get(Gateways)
     assert [*gateways.sources.by_name()] == ["teams"], "it is known when it calls"
     assert gateways.patience["phones"].silence == 3
     assert gateways.table.is_disabled(gateways.table.find(b"teams"))
     configure("192.0.2.8:2223")
     worker.identity = Identity([V4], ())  # as a reload makes it
     follower.look()
-    assert worker.gateways is gateways
+    assert worker.features.get(Gateways) is gateways
     assert worker.identity.names == {(b"sbc.example.com", 5061): b"sbc.example.com:5061"}
-    assert [each.name for each in worker.media.engines.sets[0].members] == ["192.0.2.8:2223"]
-    assert worker.media.music == "/192.0.2.8:2223.wav"
+    assert [each.name for each in worker.features[Anchoring].engines.sets[0].members] == [
+        "192.0.2.8:2223"
+    ]
+    assert worker.features[Anchoring].music == "/192.0.2.8:2223.wav"
 
 
 async def nobody(request: object) -> None:
@@ -294,7 +309,7 @@ def stopping(states: list[State]) -> tuple[Lifecycle, Any]:
         servers=servers, unfinished=lambda: sum(each.state < State.COMPLETED for each in invites)
     )
     worker = SimpleNamespace(
-        now=100.0, layer=layer, delayed_answers=None, pendings=SimpleNamespace(open=0)
+        now=100.0, layer=layer, features=Features(), pendings=SimpleNamespace(open=0)
     )
     lifecycle = Lifecycle.__new__(Lifecycle)
     lifecycle.worker, lifecycle.places = worker, SimpleNamespace(stopping=True)  # type: ignore[assignment]
@@ -325,7 +340,7 @@ def test_who_came_later_in_the_place_of_a_predecessor_is_none():
 def test_answered_calls_are_no_unfinished_work():
     lifecycle, _ = stopping([State.ACCEPTED, State.COMPLETED])
     assert (lifecycle.unfinished(), lifecycle.may_be_asked_again()) == (0, False)
-    lifecycle.worker.delayed_answers = SimpleNamespace(queue=["phone"])  # type: ignore[assignment]
+    lifecycle.worker.features[DelayedAnswers] = SimpleNamespace(queue=["phone"])  # type: ignore[assignment]
     assert lifecycle.unfinished() == 1, "who waits for the database is"
     lifecycle.worker.pendings.open = 2
     assert lifecycle.unfinished() == 3, "and what a policy has asked for"
@@ -439,7 +454,11 @@ def test_what_has_no_worker_or_no_node_is_gone_on_with():
 def test_who_takes_the_place_of_a_dead_worker_answers_what_waited_there(child, tmp_path):
     """What still has a worker, belongs to another one or has ended is let be."""
     with office_with(child, tmp_path / "own") as office:
-        own, core, kept = office.phone.getsockname(), office.worker.loop.core, office.worker.kept
+        own, core, kept = (
+            office.phone.getsockname(),
+            office.worker.loop.core,
+            office.worker.kept,
+        )
         phone, now = Address.parse(b"127.0.0.1", own[1]), int(time.time())
         requests = [register(f"u{n}", own[1], domain="example.com") for n in range(20)]
         ours = [each for each in requests if owner_of(child, call_id_hash(each)) == child.index]
@@ -478,7 +497,7 @@ def test_a_worker_begins_with_what_a_dead_one_has_left_at_any_listener(child, tm
         for number, left in enumerate((60, 60, -1)):
             request = register(f"u{number}", own, domain="example.com")
             row = Row(int(time.time()) + left, 7, 2**31 - 1, 1, phone.sockaddr, request)
-            assert worker.kept._write(b"%016d" % number, row.binding())
+            assert worker.features[KeptRequests]._write(b"%016d" % number, row.binding())
         worker.learn = lambda: slept.append(worker.layer.outbox.copy())
 
         def poll(seconds: float, most: int) -> list[tuple[int, int]]:
@@ -489,7 +508,7 @@ def test_a_worker_begins_with_what_a_dead_one_has_left_at_any_listener(child, tm
         worker.rest_s = lambda: 0.005
         assert (worker.serve(), slept) == (0, [[], 0.005])
         answers = [parse(office.phone.recv(4_096)).status for _ in range(2)]
-        assert (answers, worker.kept.table.count) == ([200, 200], 2)
+        assert (answers, worker.features[KeptRequests].table.count) == ([200, 200], 2)
 
 
 def test_what_waits_at_another_node_runs_out_by_the_tag_of_the_phones(child, tmp_path):
@@ -520,7 +539,9 @@ def test_a_phone_that_rang_for_a_dead_worker_rings_for_nobody(child, tmp_path):
         for invite in invites:
             dialog = office.worker.worker.dialogs.of_invite(invite, invite.branch)
             assert [leg.flags & LEG_LOST for leg in dialog.record().callees] == [LEG_LOST]
-        assert office.worker.worker.calls.joints.resume.func is resume, "and transfers go on"
+        assert office.worker.worker.features[CallTracker].joints.resume.func is resume, (
+            "and transfers go on"
+        )
 
 
 def test_a_node_that_acts_for_more_goes_on_with_it_at_once(monkeypatch):
@@ -561,8 +582,11 @@ def test_a_phone_that_the_database_keeps_waiting_is_refused_in_time(child, tmp_p
     sections = {"storage": storage, "nat": {"ping": 0}, "registrar": {"retry_after": 0}}
     with office_with(child, tmp_path / "own", **sections) as office:
         worker = office.worker.worker
-        assert worker.internal_messages[InternalMessage.DURABLE] == worker.delayed_answers.release
-        parked = worker.delayed_answers
+        assert (
+            worker.internal_messages[InternalMessage.DURABLE]
+            == worker.features[DelayedAnswers].release
+        )
+        parked = worker.features.get(DelayedAnswers)
         assert (parked.reader, parked.wait_s, parked.limit) == (READER_STORAGE, 0.1, 77)
         parked.counters.add(INBOX_FULL, 1)
         assert worker.counters.get(INBOX_FULL) == 1, "in its own row"
@@ -578,17 +602,23 @@ def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
     push, storage = {"url": "http://127.0.0.1:1/"}, {"mode": "sql-only", "urls": ["sqlite:///x.db"]}
     with office_with(child, tmp_path / "one", push=push, limits={"timer_c_seconds": 500}) as office:
         first = office.worker.worker
-        assert (first.kept.process, first.database is not None) == (os.getpid(), True)
-        assert (first.waker is not None, first.timer_c) == (True, 500.0)
-        assert (first.homes, first.signer.key0) == (None, Signer(child.secret).key0)
+        assert (first.features[KeptRequests].process, SqlQueries in first.features) == (
+            os.getpid(),
+            True,
+        )
+        assert (Waker in first.features, first.timer_c) == (True, 500.0)
+        assert (first.features.get(Homes), first.signer.key0) == (None, Signer(child.secret).key0)
     sections = {"storage": storage, "nat": {"ping": 0}, "registrar": {"retry_after": 12}}
     with office_with(child, tmp_path / "two", **sections) as office:
         worker = office.worker.worker
-        assert (worker.waker, worker.remote.expire in office.worker.loop.waits) == (None, True)
+        assert (
+            worker.features.get(Waker),
+            worker.features[SqlOnlyClient].expire in office.worker.loop.waits,
+        ) == (None, True)
         worker.set_time(time.monotonic() + 2.0, worker.wall_ms)
         assert office.worker.rest_s() == IDLE_SECONDS
         assert worker.registrar.table is not child.tables.location
-        assert worker.remote.retry_after == b"Retry-After: 12\r\n"
+        assert worker.features[SqlOnlyClient].retry_after == b"Retry-After: 12\r\n"
         assert office.worker.questions.number >> 16 == os.getpid(), "no predecessor's answers"
         assert worker.shedder.salt != first.shedder.salt, "what one refuses another may take"
 
@@ -601,9 +631,14 @@ def test_a_worker_of_a_cluster_knows_other_sites_and_who_else_has_its_address(ch
     others = {node: b"10.%d.0.10:5060" % site for node, site in ((3, 1), (4, 2), (5, 2), (6, 3))}
     with office_with(child, tmp_path / "own", 2, cluster=cluster, tables={"kept": {}}) as office:
         worker, sockets = office.worker.worker, office.worker.loop.sockets
-        assert (worker.homes.own, worker.homes.others) == (b"10.0.0.10:5060", others)
-        assert [*worker.toolbox.tables] == ["kept"]
-        assert worker.toolbox.tables["kept"]._writer.node == 7, "other nodes know who wrote it"
+        assert (worker.features[Homes].own, worker.features[Homes].others) == (
+            b"10.0.0.10:5060",
+            others,
+        )
+        assert [*worker.features[Toolbox].tables] == ["kept"]
+        assert worker.features[Toolbox].tables["kept"]._writer.node == 7, (
+            "other nodes know who wrote it"
+        )
         assert [each.siblings.tell for each in sockets] == [worker.tell_nodes] * 2
         assert wakes_only_one(office.worker.poller, sockets[1].fd)
         assert worker.nat_pings.cluster is child.tables.cluster is not None
@@ -638,7 +673,10 @@ def test_a_web_servers_answer_finds_the_worker_and_the_question(child, tmp_path)
     child.lookups = Mailbox.open(1 << 16)
     with office_with(child, tmp_path / "own") as office:
         worker, child.index = office.worker.worker, 1
-        assert worker.internal_messages[InternalMessage.HTTP_ANSWER] == worker.lookups.answered
+        assert (
+            worker.internal_messages[InternalMessage.HTTP_ANSWER]
+            == worker.features[Lookups].answered
+        )
         lookups_of(child, child.lookups, worker).ask("http://127.0.0.1/", None, "", 1.0, worker.now)
     (question,) = map(HttpQuestion.decode, child.lookups.take(9))
     assert (question.worker, question.number >> 32) == (1, os.getpid())
@@ -652,15 +690,15 @@ def test_users_are_asked_for_at_the_database_and_all_other_workers_are_told(chil
         child.tables.access.lists.publish(DOMAINS, [[b"new.example", None, b"0"]])
         access_of(child, worker, lambda kind, fields, pending: asked.append((kind, fields)))
         assert worker.identity.domains.serves(b"new.example"), "from the start"
-        assert worker.authentication.nonces.lifetime_ms == 77_000
+        assert worker.features[Authentication].nonces.lifetime_ms == 77_000
         for kind in (SUBSCRIBER, ALIAS, URIS):
-            worker.user_lookup.ask(kind, [kind], Pending())
+            worker.features[UserLookup].ask(kind, [kind], Pending())
         assert asked == [
             (Kind.SUBSCRIBER, [SUBSCRIBER]),
             (Kind.ALIASES, [ALIAS]),
             (Kind.URIS, [URIS]),
         ]
-        worker.user_lookup.tell(b"news")
+        worker.features[UserLookup].tell(b"news")
         assert [len(child.tables.inbox(place).pop(9)) for place in range(3)] == [1, 0, 1]
 
 
@@ -685,8 +723,11 @@ def test_a_reload_forgets_no_domain_of_the_database(child, tmp_path):
         worker.internal_messages[InternalMessage.RELOAD_LIST](bytes((ADDRESSES,)))
         ((*_, asked),) = questions.pop(99)
         assert decode_question(asked).kind == Kind.ADDRESSES
-        assert worker.internal_messages[InternalMessage.CREDENTIALS] == worker.user_lookup.told
-        assert worker.authentication is not None
+        assert (
+            worker.internal_messages[InternalMessage.CREDENTIALS]
+            == worker.features[UserLookup].told
+        )
+        assert worker.features.get(Authentication) is not None
         child.tables.access.lists.publish(DOMAINS, [])
         office.worker.loop.let_time_pass(worker.now + 2.0)
         assert not worker.identity.domains.serves(b"new.example"), "it looks each second"
@@ -701,7 +742,7 @@ def test_an_address_is_trusted_no_more_when_the_last_row_of_its_table_has_gone(c
         for rows in ([[b"4", b"192.0.2.9", b"32", b"0", b"any", None, None]], []):
             child.tables.access.lists.publish(ADDRESSES, rows)
             office.worker.access.refresh()
-            groups.append(office.worker.worker.addresses.group_of("192.0.2.9", 5060))
+            groups.append(office.worker.worker.features[AddressGroups].group_of("192.0.2.9", 5060))
     assert groups == [4, -1]
 
 
@@ -711,10 +752,12 @@ def test_no_reload_offers_a_hash_that_no_user_has(child, tmp_path):
     with office_with(child, tmp_path / "own", storage=storage, auth={"enabled": True}) as office:
         answer = SimpleNamespace(status=Status.ANSWERED, rows=[[b"0", b"0"]])
         office.worker.access.looked(SimpleNamespace(result=answer))
-        nonces = office.worker.worker.authentication.nonces
+        nonces = office.worker.worker.features[Authentication].nonces
         child.prepare(child)()
-        assert office.worker.worker.authentication.offered == (MD5,)
-        assert office.worker.worker.authentication.nonces is nonces, "nor gives a nonce twice"
+        assert office.worker.worker.features[Authentication].offered == (MD5,)
+        assert office.worker.worker.features[Authentication].nonces is nonces, (
+            "nor gives a nonce twice"
+        )
 
 
 def test_of_two_readings_of_a_list_the_later_one_holds(child, tmp_path):
@@ -778,17 +821,20 @@ def test_gateways_and_engines_of_tables_are_used_a_second_after_they_are_publish
         book = RouteBook.write(str(book_file(tmp_path / "own", 1)), {}, 0, orjson.dumps(read))
         child.tables.gateways.publish(1)
         office.worker.loop.let_time_pass(worker.now + 1.0)
-        assert (office.worker.gateways.is_complete, child.tables.gateways.loads) == (True, 0)
+        assert (office.worker.gateways.is_complete, child.tables.gateways.loads) == (
+            True,
+            0,
+        )
         config, groups = child.config, child.config.gateways
         for more, is_complete in (({}, True), ({**groups, "new": groups["out"]}, False)):
             child.config = config.model_copy(update={"gateways": more})
             assert office.worker.gateways.is_complete == is_complete, "the book is of before"
         child.config = config
-        assert [*worker.gateways.sources.by_name()] == ["a"]
-        assert [*worker.media.engines.members] == ["192.0.2.7:2223"]
-        worker.media.silent.add("192.0.2.7:2223")
+        assert [*worker.features[Gateways].sources.by_name()] == ["a"]
+        assert [*worker.features[Anchoring].engines.members] == ["192.0.2.7:2223"]
+        worker.features[Anchoring].silent.add("192.0.2.7:2223")
         office.worker.gateways.look()
-        assert worker.media.silent, "of which the log does not tell each second"
+        assert worker.features[Anchoring].silent, "of which the log does not tell each second"
         book.arena.close()
 
 
@@ -798,7 +844,7 @@ def test_a_reload_brings_gateways_at_once_and_it_registers_where_it_is_told_to(c
         gateways = {"out": {"members": {"a": {"uri": uri}}}}
         child.config = Config.model_validate({"node": child.config.node, "gateways": gateways})
         child.prepare(child)()
-        assert [*worker.gateways.sets] == ["out"]
+        assert [*worker.features[Gateways].sets] == ["out"]
         entry = GatewayEntry("a", uri, register=60, registrar=uri, aor="sip:we@example.com")
         worker.internal_messages[InternalMessage.REGISTER](
             GatewayRegistration("c", 1, 0, entry).message
@@ -812,7 +858,10 @@ def test_an_engine_that_is_switched_off_gets_no_call_a_second_later(child, tmp_p
         worker = office.worker.worker
         assert Commands(child).call("rtpengine_enable", ["192.0.2.7:2223", "0", "0"]) == "OK"
         office.worker.loop.let_time_pass(worker.now + 1.0)
-        used = {n: [e.name for e in each.members] for n, each in worker.media.engines.sets.items()}
+        used = {
+            n: [e.name for e in each.members]
+            for n, each in worker.features[Anchoring].engines.sets.items()
+        }
         table, off = child.tables.gateways, []
         known = Destinations(child.tables.destinations, 9, worker.clock)  # another node says so
         for entry in engine_sets(child.config.media, {})[0]:
@@ -833,7 +882,7 @@ def test_an_engine_that_is_down_is_asked_whether_it_is_back(child, tmp_path, hos
         sections = {"dialog": {"enabled": True}, "media": {"rtpengine": [name]}}
         with office_with(child, tmp_path / "own", **sections) as office:
             worker = office.worker.worker
-            child.tables.gateways.put(worker.media.engines.members[name].row, DOWN, 1)
+            child.tables.gateways.put(worker.features[Anchoring].engines.members[name].row, DOWN, 1)
             office.worker.loop.let_time_pass(worker.now + 1.0)
             ping, source = engine.recvfrom(999)
             assert b"ping" in ping
@@ -843,7 +892,9 @@ def test_an_engine_that_is_down_is_asked_whether_it_is_back(child, tmp_path, hos
             engine.sendto(ping.split()[0] + b" d6:result4:ponge", source)
             for fd, events in office.worker.poller.poll(20):
                 office.worker.hear(fd, events)
-            assert not child.tables.gateways.get(worker.media.engines.members[name].row, DOWN)
+            assert not child.tables.gateways.get(
+                worker.features[Anchoring].engines.members[name].row, DOWN
+            )
             for opened in office.worker.engine_sockets.by_descriptor.values():
                 opened.close()
 

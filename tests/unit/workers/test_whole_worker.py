@@ -18,6 +18,9 @@ from loadtests.machine.ports import free_port
 from loadtests.phones.wire import register
 from proxy.constants import STREAM_LISTENERS, TCP, UDP, WS
 from proxy.dialog.states import DialogState
+from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.policy_tools.toolbox import Toolbox
+from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.limits import counters as ids
 from proxy.limits import measures
 from proxy.limits.source import source_of
@@ -356,7 +359,7 @@ def test_who_sleeps_is_woken_for_what_is_his(office):
     assert [os.eventfd_read(bell) for bell in bells] == [1, 1]
     assert len(tables.inbox(1).pop(9)) == 1
     worker, request = office.worker.worker, BYE.replace(b"of-before", b"%d" % theirs)
-    assert not worker.toolbox.owns(b"%d" % theirs)
+    assert not worker.features[Toolbox].owns(b"%d" % theirs)
     assert worker.hand_over(0, SOMEWHERE.sockaddr, request), "what needs state after all"
     assert len(tables.inbox(1).pop(9)) == 1
     for bell in bells:
@@ -390,10 +393,14 @@ def test_whatever_a_policy_says_holds_and_the_one_before_is_let_go(office, tmp_p
     before = office.worker.script.namespace
     office.child.prepare(office.child)()
     script = office.worker.script
-    held = worker.on_reply, worker.toolbox.find_password, office.worker.works._works
+    held = worker.on_reply, worker.features[Toolbox].find_password, office.worker.works._works
     assert held == (script.on_reply, script.find_password, script.works)
     assert None not in held
-    assert (worker.hides, worker.transfers, core.renames) == (True, True, True)
+    assert (
+        worker.features[TopologyHiding].used_by_policy,
+        worker.features[CallTracker].stores_sdp,
+        core.renames,
+    ) == (True, True, True)
     assert before
     office.worker.loop.let_time_pass(worker.now + 1.0)
     assert (before, office.worker.old_scripts) == ({}, [])
@@ -621,7 +628,7 @@ def test_what_a_busy_lock_kept_from_a_call_is_written_in_a_later_turn(office, li
 
 def test_who_sends_too_much_is_not_heard(office):
     office.order(WorkerCommand.SERVE)
-    bans = office.worker.worker.toolbox.bans
+    bans = office.worker.worker.features[Toolbox].bans
     bans.note_wrong_password("127.0.0.1")  # which nobody is to count
     bans.over(source_of("127.0.0.9"), 60_000)  # in the very first moment of a unit
     heard = [len(office.ask()) for _ in range(30)]

@@ -9,6 +9,7 @@ import pytest
 from proxy.dialog.joint import CALLING, End, Plan, keep_plan, leave_open
 from proxy.dialog.record import find_leg
 from proxy.features.b2bua.remote_party import OtherSide
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from tests.scenarios.telephone import Telephone
 from tests.unit.routing.joints.test_accepting import Call
 from workers.testing.policy_kit import PolicyKit, address
@@ -42,7 +43,7 @@ ALICE, BOB, FAR = "192.0.2.1:5060", "192.0.2.2:5060", "198.51.100.7:5060"
 def test_a_phone_takes_what_it_has_registered_for(tmp_path: Path, called, methods, takes) -> None:
     (tmp_path / "routing.py").write_text(POLICY)
     kit = PolicyKit(tmp_path / "routing.py", profiles=[])
-    kit.world.worker.transfers = True
+    kit.world.worker.features[CallTracker].stores_sdp = True
     for user, place in (("alice", ALICE), ("bob", BOB)):
         registration = Telephone(user, address(place)).register(headers=f"Allow: {methods}")
         kit.receive(registration, source=place)

@@ -9,6 +9,7 @@ from typing import Any
 
 from proxy.features.media.anchoring import Anchoring
 from proxy.features.media.bencode import decoded, encoded
+from proxy.features.media.hooks import install_media
 from proxy.features.media.relays import MediaEngines
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.shm.gateway_table import GatewayTable
@@ -63,7 +64,7 @@ class FakeEngine:
         for datagram in waiting:
             cookie, _, body = datagram.partition(b" ")
             said = self.heard(decoded(body)) if self.says is None else self.says
-            self.world.worker.media.engines.received(cookie + b" " + encoded(said))
+            self.world.worker.features[Anchoring].engines.received(cookie + b" " + encoded(said))
 
     def heard(self, command: dict) -> dict:
         self.commands.append(command)
@@ -114,8 +115,8 @@ class Engines:
         engines = MediaEngines(worker, self.table, lambda name, data: by_name[name].send(data), "t")
         rows = {name: self.table.claim(name.encode(), 1) for name in by_name}
         engines.use({0: [Gateway(GatewayEntry(name, ""), row) for name, row in rows.items()]})
-        worker.media = Anchoring(worker, engines)
-        worker.media.music = self.music
+        install_media(worker, Anchoring(worker, engines))
+        worker.features[Anchoring].music = self.music
 
     @property
     def engine(self) -> FakeEngine:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.features.media.anchor_options import anchor
-from proxy.features.media.anchoring import ROUNDS
+from proxy.features.media.anchoring import ROUNDS, Anchoring
 from proxy.features.media.relays import PATIENCE
 from proxy.limits.bounds import MEDIA_QUESTIONS
 from tests.unit.routing.media.call import TYPE, Call
@@ -312,7 +312,7 @@ def test_a_new_call_goes_to_the_next_engine(tmp_path, failure):
         call.reply(call.bob, 486, "INVITE")
     assert first.said()
     assert len([each for each in second.said() if each.startswith("offer")]) == 8
-    engines = stage.world.worker.media.engines
+    engines = stage.world.worker.features[Anchoring].engines
     assert engines.is_down(first.name) == bool(engines.owed) == (failure == "silence")
     first.silent, first.failure = False, b""
     engines.tick()
@@ -360,7 +360,7 @@ def test_the_only_engine_may_be_slow(call):
     call.engine.silent = False
     call.stage.wait(1)
     assert port_in(call.bob.last("INVITE")) == 14000
-    call.stage.world.worker.media.engines.tick()
+    call.stage.world.worker.features[Anchoring].engines.tick()
     assert "delete" not in call.engine.told[-1]
 
 
@@ -381,7 +381,7 @@ def test_without_any_engine_a_call_is_refused_and_a_session_stays(call):
 
 def test_questions_are_bounded(call):
     call.engine.silent = True
-    engines = call.stage.world.worker.media.engines
+    engines = call.stage.world.worker.features[Anchoring].engines
     answers: list[object] = []
     for _ in range(MEDIA_QUESTIONS + 1):
         engines.ask(call.engine.name, {"command": "ping"}, answers.append)
@@ -434,7 +434,7 @@ def party(*streams: int) -> dict:
 
 def test_a_call_stays_with_its_set_of_engines(tmp_path):
     stage = Stage(tmp_path, anchoring(engines=2))
-    engines = stage.world.worker.media.engines
+    engines = stage.world.worker.features[Anchoring].engines
     engines.use({0: [], 2: list(engines.members.values())})
     Call(stage).set_up()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.features.media.anchor_options import anchor
+from proxy.features.media.anchoring import Anchoring
 from proxy.features.media.music_on_hold import play
 from tests.scenarios.world import address
 from tests.unit.routing.media.call import Call
@@ -34,10 +35,10 @@ def test_a_change_goes_to_another_engine_when_that_of_the_call_is_silent(pair):
     call.stage.wait(1)
     assert call.reply(call.alice, 200, "INVITE", sdp(4002)) == 14002
     assert second.said() == ["offer bob alice2 5002", "answer bob alice2 4002"]
-    call.stage.world.worker.media.engines.tick()
+    call.stage.world.worker.features[Anchoring].engines.tick()
     first.silent = False
-    call.stage.world.worker.media.engines.tick()
-    call.stage.world.worker.media.engines.tick()
+    call.stage.world.worker.features[Anchoring].engines.tick()
+    call.stage.world.worker.features[Anchoring].engines.tick()
     assert not first.calls
     said = [event for _, event, _ in call.stage.world.log.events if event.startswith("media")]
     assert said == ["media engine is silent", "media engine answers again"]
@@ -59,7 +60,7 @@ def test_a_call_that_has_moved_has_one_name_at_its_engine_until_it_moves_again(p
     assert len(first.calls) == 1, "they talk there until the offer has its answer"
     call.reply(call.bob, 200, "INVITE", sdp(5002))
     call.ask(call.alice, "INVITE", sdp(4004)), call.reply(call.bob, 488, "INVITE")
-    media = call.stage.world.worker.media
+    media = call.stage.world.worker.features.get(Anchoring)
     media.music = "/music.wav"
     play(media, media.worker.dialogs.open(b"alice-2\0alice2"), b"bob")
     assert first.said() == ["delete alice2"]
@@ -84,13 +85,13 @@ def test_an_engine_that_was_left_is_told_so_though_the_call_is_gone_by_then(pair
     dialog = worker.dialogs.open(call.bob.last("INVITE").call_id + b"\0alice2")
     call.ended()
     call.sweep(60)
-    assert worker.media.open(dialog) is None
+    assert worker.features[Anchoring].open(dialog) is None
     first.calls, first.silent = {b"left"}, True
-    worker.media.leave(dialog, first.name, b"left")
+    worker.features[Anchoring].leave(dialog, first.name, b"left")
     call.stage.wait(4)
     first.silent = False
     for _ in range(2):
-        worker.media.engines.tick()
+        worker.features[Anchoring].engines.tick()
     assert not first.calls
 
 
@@ -102,7 +103,7 @@ def test_a_change_that_is_refused_leaves_the_call_with_its_engine(pair):
     first.silent = False
     call.reply(call.bob, 488, "INVITE")
     for _ in range(2):
-        call.stage.world.worker.media.engines.tick()
+        call.stage.world.worker.features[Anchoring].engines.tick()
     assert second.said() == ["offer alice2 bob 4002", "delete"]
     first.said()
     call.ask(call.alice, "INVITE", sdp(4004))
@@ -118,7 +119,7 @@ def test_a_change_that_no_engine_takes_costs_no_call(pair):
     first.silent = second.waits = False
     second.answer()  # to nobody, and it has the call now
     for _ in range(2):
-        call.stage.world.worker.media.engines.tick()
+        call.stage.world.worker.features[Anchoring].engines.tick()
     assert call.ask(call.alice, "INVITE", sdp(4004)) == 14004
     assert first.said()[-1] == "offer alice2 bob 4004"
     assert len(first.calls) == 1
@@ -138,7 +139,7 @@ def test_an_engine_that_misses_an_answer_keeps_the_call(pair):
     assert call.alice.received[-1].status == 200
     first.silent = False
     for _ in range(3):
-        call.stage.world.worker.media.engines.tick()
+        call.stage.world.worker.features[Anchoring].engines.tick()
     assert len(first.calls) == 1
 
 
@@ -198,7 +199,7 @@ def test_a_refused_fax_leaves_a_phone_its_keys(tmp_path):
     (voice,) = call.engine.calls
     call.ask(call.bob, "INVITE", FAX)
     call.reply(call.alice, 488, "INVITE")
-    call.stage.world.worker.media.engines.tick()
+    call.stage.world.worker.features[Anchoring].engines.tick()
     assert call.engine.said() == ["offer bob alice2 5002", "delete"]
     assert call.engine.calls == {voice}
     call.ask(call.bob, "INVITE", FAX)
@@ -213,7 +214,7 @@ def test_a_fax_that_is_taken_does_not_end_with_one_that_was_refused_just_before(
     for status, answer in ((488, ""), (200, FAX)):
         call.ask(call.bob, "UPDATE", FAX), call.reply(call.alice, status, "UPDATE", answer)
         call.stage.wait(0.1)
-    call.stage.world.worker.media.engines.tick()
+    call.stage.world.worker.features[Anchoring].engines.tick()
     assert len(call.engine.calls) == 1
 
 
@@ -330,7 +331,7 @@ def test_an_offer_that_no_engine_has_taken_undoes_nothing(tmp_path):
     call.engine.failure = b"Ran out of ports"
     call.ask(call.alice, "INVITE", sdp(4004))
     assert call.alice.received[-1].status == 500
-    call.stage.world.worker.media.engines.tick()
+    call.stage.world.worker.features[Anchoring].engines.tick()
     assert call.engine.said() == ["offer alice2 bob 4004"], "and it keeps the call"
 
 
@@ -401,7 +402,7 @@ def test_a_refusal_undoes_no_offer_of_the_other_side(pair):
 
 def test_an_engine_that_was_silent_for_a_refused_change_is_not_told_to_let_go(pair):
     call, first, _ = pair
-    engines = call.stage.world.worker.media.engines
+    engines = call.stage.world.worker.features[Anchoring].engines
     first.silent = True
     call.ask(call.alice, "INVITE", sdp(4002))
     call.stage.wait(1)

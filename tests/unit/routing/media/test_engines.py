@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 
 from proxy.features.media.anchor_options import anchor
+from proxy.features.media.anchoring import Anchoring
 from proxy.features.media.bencode import encoded
+from proxy.features.media.hooks import install_media
 from proxy.features.media.quality import quality_of
 from proxy.features.media.relays import FAILED, PAID_AT_ONCE, read_answer
 from proxy.gateways.gateway import Gateway, GatewayEntry
@@ -30,7 +32,7 @@ def hang_up(call: Call) -> None:
 
 def test_what_is_known_of_an_engine_is_not_noted_again(call):
     """Or it would never be the turn of a call to find out whether it is back."""
-    engines, table = call.stage.world.worker.media.engines, call.stage.table
+    engines, table = call.stage.world.worker.features[Anchoring].engines, call.stage.table
     member = engines.members[call.engine.name]
     engines.note(member.name, True)
     retry = table.time(member.row, RETRY_AT)
@@ -41,7 +43,7 @@ def test_what_is_known_of_an_engine_is_not_noted_again(call):
 
 
 def test_an_engine_is_asked_three_times_and_is_silent_after_700_ms(call):
-    engines, call.engine.silent = call.stage.world.worker.media.engines, True
+    engines, call.engine.silent = call.stage.world.worker.features[Anchoring].engines, True
     call.ask(call.alice, "UPDATE", sdp(4002)), call.stage.wait(0.65)
     assert (call.engine.said(), engines.is_down(call.engine.name)) == (["?"] * 3, False)
     call.stage.wait(0.1)
@@ -50,7 +52,7 @@ def test_an_engine_is_asked_three_times_and_is_silent_after_700_ms(call):
 
 
 def test_an_engine_that_is_back_hears_of_so_many_calls_at_once(call):
-    engines = call.stage.world.worker.media.engines
+    engines = call.stage.world.worker.features[Anchoring].engines
     engines.owed.extend((call.engine.name, b"%d" % n) for n in range(PAID_AT_ONCE + 1))
     engines.tick()
     assert call.engine.said() == ["delete"] * PAID_AT_ONCE
@@ -58,7 +60,7 @@ def test_an_engine_that_is_back_hears_of_so_many_calls_at_once(call):
 
 
 def test_an_engine_that_was_taken_out_finishes_its_calls(call):
-    call.stage.world.worker.media.engines.use({0: []})
+    call.stage.world.worker.features[Anchoring].engines.use({0: []})
     hang_up(call)
     call.sweep()
     assert call.engine.said() == ["delete alice2"]
@@ -66,7 +68,7 @@ def test_an_engine_that_was_taken_out_finishes_its_calls(call):
 
 def test_an_engine_that_is_set_aside_gets_no_new_calls(tmp_path):
     stage = Stage(tmp_path, engines=2)
-    engines, (aside, other) = stage.world.worker.media.engines, stage.engines
+    engines, (aside, other) = stage.world.worker.features[Anchoring].engines, stage.engines
     members = list(engines.members.values())
     engines.use({0: members, 1: members}, {(0, aside.name), (1, other.name)})
     call = Call(stage)
@@ -79,7 +81,7 @@ def test_an_engine_that_is_set_aside_gets_no_new_calls(tmp_path):
 
 def test_engines_share_calls_by_their_weights(tmp_path):
     stage = Stage(tmp_path, engines=2)
-    engines = stage.world.worker.media.engines
+    engines = stage.world.worker.features[Anchoring].engines
     weights = zip(engines.members.items(), (1, 9), strict=True)
     engines.use({0: [Gateway(GatewayEntry(name, "", weight=n), g.row) for (name, g), n in weights]})
     chosen = [engines.choice(b"call %d" % n).next(0).name for n in range(200)]
@@ -87,7 +89,7 @@ def test_engines_share_calls_by_their_weights(tmp_path):
 
 
 def test_a_call_does_not_wait_where_all_engines_are_set_aside(call):
-    engines = call.stage.world.worker.media.engines
+    engines = call.stage.world.worker.features[Anchoring].engines
     engines.use({0: [*engines.members.values()]}, {(0, call.engine.name)})
     call.begin()
     assert (call.alice.received[-1].status, call.engine.said()) == (500, [])
@@ -98,14 +100,17 @@ def test_a_call_does_not_wait_where_all_engines_are_set_aside(call):
 
 
 def test_a_call_ends_as_any_where_there_are_no_engines_any_more(call):
-    call.stage.world.worker.media = None
+    install_media(call.stage.world.worker, None)
     hang_up(call)
     call.sweep()
     assert call.engine.said() == []
 
 
 def test_what_is_heard_of_a_call_is_not_for_the_next_one_of_that_name(call):
-    media, tracker = call.stage.world.worker.media, call.stage.world.worker.dialogs
+    media, tracker = (
+        call.stage.world.worker.features.get(Anchoring),
+        call.stage.world.worker.dialogs,
+    )
     ((key, _),) = call.stage.world.dialog_table.scan(0, 1000)[0]
     before = tracker.open(key)
     assert media.open(before) is not None
@@ -119,14 +124,17 @@ def test_an_engine_that_thinks_is_told_of_an_end_once(call):
     hang_up(call)
     call.engine.waits = True
     for _ in range(2):
-        media, tracker = call.stage.world.worker.media, call.stage.world.worker.dialogs
+        media, tracker = (
+            call.stage.world.worker.features.get(Anchoring),
+            call.stage.world.worker.dialogs,
+        )
         ((key, _),) = call.stage.world.dialog_table.scan(0, 1000)[0]
         media.release(tracker.open(key))
     assert len(call.engine.waiting) == 1
 
 
 def test_a_silent_engine_hears_of_an_end_when_it_is_back(call):
-    engines = call.stage.world.worker.media.engines
+    engines = call.stage.world.worker.features[Anchoring].engines
     call.engine.silent = True
     hang_up(call)
     call.sweep()
@@ -153,7 +161,7 @@ def test_an_engine_that_thinks_too_long_is_told_to_forget_the_call(tmp_path):
     slow.answer()
     assert (len(slow.calls), len(other.calls)) == (1, 1)
     for _ in range(2):
-        stage.world.worker.media.engines.tick()
+        stage.world.worker.features[Anchoring].engines.tick()
     assert (len(slow.calls), len(other.calls)) == (0, 1)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.features.media.anchor_options import anchor
+from proxy.features.media.anchoring import Anchoring
 from proxy.features.media.music_on_hold import play, played, stop
 from tests.scenarios.policies import parks, with_registrar
 from tests.unit.routing.media.call import Call
@@ -18,7 +19,7 @@ def stage_with(tmp_path, music: str) -> tuple[Stage, list[object]]:
     """A stage, and what its log warns of."""
     stage, told = Stage(tmp_path, with_registrar(parks)), []
     worker = stage.world.worker
-    worker.media.music = music
+    worker.features[Anchoring].music = music
     worker.log.warning = lambda event, **fields: told.append((event, fields))
     return stage, told
 
@@ -78,7 +79,7 @@ def test_who_waits_keeps_what_the_policy_wants_of_his_engine(tmp_path):
         await parks(request)
 
     stage = Stage(tmp_path, with_registrar(policy))
-    stage.world.worker.media.music = "/music.wav"
+    stage.world.worker.features[Anchoring].music = "/music.wav"
     park(stage, "carrier")
     assert stage.engine.commands[0][b"record-call"] == b"yes"
 
@@ -86,7 +87,7 @@ def test_who_waits_keeps_what_the_policy_wants_of_his_engine(tmp_path):
 def test_who_has_waited_since_before_there_was_music_is_promised_none(tmp_path):
     call = Call(stage := stage_with(tmp_path, "")[0])
     call.ask(call.alice, "INVITE", sdp(4000), uri="sip:701@example.com", outside=True), call.ack()
-    stage.world.worker.media.music = "/music.wav"
+    stage.world.worker.features[Anchoring].music = "/music.wav"
     call.ask(call.alice, "INVITE", sdp(4002))
     assert b"a=inactive" in call.alice.final_response().body
 
@@ -96,14 +97,18 @@ def test_the_log_says_once_that_an_engine_cannot_play(tmp_path):
     stage.engine.plays = False
     for name in ("one", "two"):
         park(stage, name)
-    played(stage.world.worker.media, "other", {b"result": b"error", b"error-reason": b"none"})
+    played(
+        stage.world.worker.features.get(Anchoring),
+        "other",
+        {b"result": b"error", b"error-reason": b"none"},
+    )
     engines = stage.engine.name, "other"
     assert warned == [(NO_MUSIC, {"engine": each, "reason": b"none"}) for each in engines]
 
 
 def test_music_that_cannot_be_stopped_or_gets_no_answer_is_no_refusal(tmp_path):
     call = Call(stage := Stage(tmp_path))
-    media, call.offer = stage.world.worker.media, ""
+    media, call.offer = stage.world.worker.features.get(Anchoring), ""
     media.music, stage.engine.plays = "/music.wav", False
     call.begin()
     for how in (play, stop):  # no engine has the call yet
@@ -132,7 +137,7 @@ def test_without_music_the_caller_is_on_hold(tmp_path):
 )
 def test_who_is_left_alone_hears_music_until_somebody_else_is_there(tmp_path, music, is_late, tag):
     call = Call(stage := Stage(tmp_path, transferring))
-    stage.world.worker.media.music = music
+    stage.world.worker.features[Anchoring].music = music
     carol, by = stage.phone("carol", 3), call.alice if tag == "bob" else call.bob
     call.set_up()
     stage.send(by, by.in_dialog("REFER", headers="Refer-To: <sip:carol@example.com>"))
@@ -157,7 +162,7 @@ def test_he_hears_it_if_a_media_server_refuses_as_the_worker_dies(tmp_path, leav
             await anchored(call)
 
     call = Call(stage := Stage(tmp_path, policy))
-    stage.world.worker.media.music = "/music.wav"
+    stage.world.worker.features[Anchoring].music = "/music.wav"
     stage.phone("carol", 3)
     server, bob = stage.phone("moh", 9), call.bob
     call.set_up()
@@ -173,7 +178,7 @@ def test_he_hears_it_if_a_media_server_refuses_as_the_worker_dies(tmp_path, leav
         stage.wait(0)
     else:
         stage.restart()
-    stage.world.worker.media.music = "/music.wav"
+    stage.world.worker.features[Anchoring].music = "/music.wav"
     call.sweep(3)
     stage.wait(0)
     told = [each for each in call.engine.said() if " media " in each]

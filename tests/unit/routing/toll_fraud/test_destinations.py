@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.features.home_nodes.forwarding import Homes
+from proxy.features.toll_fraud.protected import ProtectedAddresses
 from tests.unit.routing.toll_fraud.agents import (
     ALICE,
     BOB,
@@ -53,7 +54,7 @@ def premium_requests(site):
     ],
 )
 def test_registered_contact_does_not_lead_to_a_protected_address(site, host):
-    site.worker.protected.set_peers([PEER.encode()])
+    site.worker.features[ProtectedAddresses].set_peers([PEER.encode()])
     assert site.dave.register(f"sip:{PREMIUM}@{host}", INNER_VIA) == 200
     site.alice.dial(DAVE)
     assert premium_requests(site) == []
@@ -177,8 +178,10 @@ def test_untracked_carrier_calls_keep_their_reinvites(tmp_path):
 
 def test_call_that_another_home_tracks_keeps_its_in_dialog_requests(tmp_path):
     site = Site(tmp_path, DEFAULT)
-    site.worker.protected.set_peers([PEER.encode()])
-    site.worker.homes = Homes(site.worker.signer, f"{SERVER}:5060".encode(), {2: PEER.encode()})
+    site.worker.features[ProtectedAddresses].set_peers([PEER.encode()])
+    site.worker.features[Homes] = Homes(
+        site.worker.signer, f"{SERVER}:5060".encode(), {2: PEER.encode()}
+    )
     peer = Agent(site, PEER)
     call = Call(peer, "c", f"<{peer.aor}>;tag=1", f"<{site.bob.aor}>", site.bob.aor)
     mac = site.worker.signer.route_cookie(b"c", b"1", f"home:{SERVER}:5060".encode()).decode()

@@ -1,0 +1,54 @@
+"""Creates the context of a worker with the features that are always on."""
+
+from __future__ import annotations
+
+from proxy.api.request import Request
+from proxy.core.context import EventLog, ReplyHandler, Resolve, WorkerContext
+from proxy.core.local_names import Identity
+from proxy.core.signing.signer import Signer
+from proxy.features.auth.address_groups import AddressGroups
+from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.path.edge_proxy import EdgeProxy
+from proxy.features.policy_tools.toolbox import Toolbox
+from proxy.features.toll_fraud.guard import TollFraudGuard
+from proxy.features.toll_fraud.protected import ProtectedAddresses
+from proxy.features.topology_hiding.filter import TopologyHiding
+from proxy.registrar.rules import RegistrarRules
+from proxy.shm.location_table import LocationTable
+from proxy.shm.process_table import Counters
+from proxy.transaction.layer import TransactionLayer
+
+
+def create_worker_context(
+    layer: TransactionLayer,
+    signer: Signer,
+    identity: Identity,
+    location: LocationTable,
+    rules: RegistrarRules,
+    counters: Counters,
+    log: EventLog,
+    resolve: Resolve,
+    timer_c: float,
+) -> WorkerContext:
+    """Return a context whose policies receive `Request`; the caller adds configured features."""
+    worker = WorkerContext(
+        layer, signer, identity, location, rules, counters, log, resolve, timer_c, Request
+    )
+    worker.features[Toolbox] = Toolbox()
+    groups = worker.features[AddressGroups] = AddressGroups()
+    protected = worker.features[ProtectedAddresses] = ProtectedAddresses(groups)
+    worker.features[TollFraudGuard] = TollFraudGuard(protected)
+    worker.features[TopologyHiding] = TopologyHiding(worker)
+    worker.features[EdgeProxy] = EdgeProxy()
+    return worker
+
+
+def apply_policy_traits(
+    worker: WorkerContext, on_reply: ReplyHandler | None, hides: bool, transfers: bool
+) -> None:
+    """Tell the core and the features which handlers and operations a loaded policy uses."""
+    worker.on_reply = on_reply
+    worker.features[TopologyHiding].used_by_policy = hides
+    calls = worker.features.get(CallTracker)
+    if calls is not None:
+        calls.stores_sdp = transfers

@@ -1,0 +1,66 @@
+cimport cython
+from proxy.core.branch cimport Branch, BranchUser
+from proxy.core.context cimport WorkerContext
+from proxy.core.relay cimport Relay
+from proxy.dialog.dialog cimport Dialog
+from proxy.registrar.lookup cimport Target
+from proxy.sip.address cimport Address
+from proxy.sip.message cimport Message
+
+cdef class Feature:
+    cpdef on_foreign_route(self, object request)
+    cpdef object on_in_dialog_request(self, Relay relay, object policy)
+    cpdef object on_request(self, object request, object policy)
+    cpdef bint save_registration(self, object request) except -1
+    cpdef bint delay_register_response(self, object request, object result) except -1
+    cpdef bint serves_realm(self, bytes realm) except -1
+    cpdef bint is_challenge_response(
+        self, Message request, Address source, long long now_ms) except -1
+    cpdef bint is_trusted(self, Address address) except -1
+    cpdef bytes local_name_for(self, Address source, bytes socket)
+    cpdef list select_contacts(self, object request, bytes called, list contacts)
+    cpdef bint can_wake(self, str method) except -1
+    cpdef Target find_target(self, Relay relay)
+    cpdef on_default_target(self, Relay relay, Target target, bint own_route)
+    cpdef int check_destination(
+        self, Relay relay, Target target, Address address, bint by_dns) except -1
+    cpdef before_relay(self, object request, list targets)
+    cpdef object create_fork(self, Relay relay)
+    cpdef bytes on_long_wait(self, Relay relay, long long until)
+    cpdef on_wait_ended(self, bytes key)
+    cpdef bint on_fork_failed(self, object request, object fork, double now) except -1
+    cpdef on_fork_succeeded(self, Relay relay)
+    cpdef bint delay_branch(self, Branch branch, double now) except -1
+    cpdef on_branch_unreachable(self, Branch branch, int status, double now)
+    cpdef bint delay_stateless(self, Message message, object resume, Address receiver) except -1
+
+cdef class DialogObserver:
+    cpdef Dialog find_dialog(self, Relay relay)
+    cdef int before_forward(self, Relay relay) except -1
+    cdef on_rejected(self, Relay relay, int status)
+    cdef on_branch_sent(self, BranchUser fork)
+    cdef on_response(self, BranchUser fork, int status, Message message, Branch branch)
+    cdef on_branch_ended(self, BranchUser fork, Branch branch, Message message)
+    cdef on_fork_succeeded(self, BranchUser fork)
+    cdef on_fork_failed(self, BranchUser fork, Branch chosen)
+    cdef bint is_handled_elsewhere(self, Relay relay, bint heard, list unheard) except *
+    cdef bint before_stateless_request(self, Relay relay) except -1
+    cpdef on_ack_sent(self, Relay relay)
+    cdef Message restore_response(self, Message response)
+    cpdef on_stateless_response(self, Message response, Address source, int listener)
+    cdef bint on_unmatched_response(self, Message response) except -1
+
+cdef class TopologyFilter:
+    cpdef tuple restore_request(self, Message request)
+    cpdef Message restore_response(self, Message response)
+    cpdef bytes restore_replaces(self, bytes value)
+    cpdef object state_of_invite(self, Message request)
+    cpdef bytes build_request(
+        self, Relay relay, Target target, bytes branch, int listener, int breadth)
+    cpdef bytes rewrite_response(self, Message response, bytes datagram, Dialog dialog)
+    cpdef bytes rewrite_local_response(self, Relay relay, bytes datagram)
+    cpdef on_stateless_response(self, Message response)
+
+cdef TopologyFilter _NO_FILTER
+
+cpdef TopologyFilter topology_of(WorkerContext worker)

@@ -1,0 +1,259 @@
+"""The points at which features attach to the core.
+
+A feature derives from one of the three classes here, overrides the methods that it needs, and is
+installed with `worker.features[Kind] = feature`. The core calls only overridden hooks, so a feature
+that is not installed costs one test of an empty tuple or a pointer.
+
+- `Feature`: hooks that any number of features share, called in the order of installation.
+- `DialogObserver`: the one object that follows every message of a tracked call.
+- `TopologyFilter`: the one object that rewrites messages at the edge, and undoes that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from proxy.core.branch import Branch, BranchUser
+from proxy.core.context import WorkerContext
+from proxy.core.registry import HOOKS, Features
+from proxy.core.relay import Relay
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.hidden import Hidden
+from proxy.registrar.lookup import Target
+from proxy.registrar.save import RegisterResult
+from proxy.sip.address import Address
+from proxy.sip.message import Message
+
+Handler = Callable[[Any], Coroutine[Any, Any, None]]
+
+
+class Feature:
+    """Base class of a feature that takes part in routing.
+
+    Requests and forks are typed `Any` here because their modules import this one.
+    """
+
+    def attach_hooks(self, features: Features) -> None:
+        """Subscribe this feature to each hook that its class overrides."""
+        for name in HOOKS:
+            if getattr(type(self), name) is not getattr(Feature, name):
+                setattr(features, name, (*getattr(features, name), self))
+
+    # -- a request is received --------------------------------------------------------------------
+
+    def on_foreign_route(self, request: Any) -> None:
+        """Inspect a request whose Route does not carry our signature for a dialog."""
+
+    def on_in_dialog_request(self, relay: Relay, policy: Handler) -> Handler:
+        """Return the handler for an in-dialog request; it runs once the Route is processed."""
+        return policy
+
+    def on_request(self, request: Any, policy: Handler) -> Handler | None:
+        """Return the handler to run for a new request; None if the feature starts it later."""
+        return policy
+
+    # -- a REGISTER is saved ----------------------------------------------------------------------
+
+    def save_registration(self, request: Any) -> bool:
+        """Return True if the feature stores the bindings and responds, instead of the registrar."""
+        return False
+
+    def delay_register_response(self, request: Any, result: RegisterResult) -> bool:
+        """Return True if the feature sends the response to an accepted REGISTER itself."""
+        return False
+
+    # -- peers are identified ---------------------------------------------------------------------
+
+    def serves_realm(self, realm: bytes) -> bool:
+        """Return True if this digest realm belongs to the server, although it is no domain."""
+        return False
+
+    def is_challenge_response(self, request: Message, source: Address, now_ms: int) -> bool:
+        """Return True if a REGISTER responds to a recent challenge; overload control favours it."""
+        return False
+
+    def is_trusted(self, address: Address) -> bool:
+        """Return True if an address is in the trust domain of RFC 3325."""
+        return False
+
+    def local_name_for(self, source: Address, socket: bytes) -> bytes:
+        """Return the host name by which a peer knows this server; empty if it has none."""
+        return b""
+
+    # -- targets are selected ---------------------------------------------------------------------
+
+    def select_contacts(self, request: Any, called: bytes, contacts: list[Target]) -> list[Target]:
+        """Return the targets through which the registered contacts of `called` are reached."""
+        return contacts
+
+    def can_wake(self, method: str) -> bool:
+        """Return True if a contact without a connection can be woken for this method."""
+        return False
+
+    def find_target(self, relay: Relay) -> Target | None:
+        """Return the target that a token in our Route names for an initial request, if any."""
+        return None
+
+    def on_default_target(self, relay: Relay, target: Target, own_route: bool) -> None:
+        """Inspect the target of a request that follows its own Route or Request-URI."""
+
+    def check_destination(
+        self, relay: Relay, target: Target, address: Address, by_dns: bool
+    ) -> int:
+        """Return 0 if a request may be sent to a resolved address, else a failure status."""
+        return 0
+
+    # -- a fork starts and ends -------------------------------------------------------------------
+
+    def before_relay(self, request: Any, targets: list[Target] | None) -> None:
+        """Inspect a request that the policy relays; a final response here stops the relay."""
+
+    def create_fork(self, relay: Relay) -> Any:
+        """Return an instance of a `Fork` subclass for this request; None for the plain class."""
+        return None
+
+    def on_long_wait(self, relay: Relay, until: int) -> bytes:
+        """Handle an INVITE that has been ringing for a second and has a timeout at `until`.
+
+        Return a key to have `on_wait_ended` called with it, else empty bytes.
+        """
+        return b""
+
+    def on_wait_ended(self, key: bytes) -> None:
+        """Handle the end of a relay for which `on_long_wait` returned `key`."""
+
+    def on_fork_failed(self, request: Any, fork: Any, now: float) -> bool:
+        """Handle the failure of all branches; return True if the feature has resumed the fork."""
+        return False
+
+    def on_fork_succeeded(self, relay: Relay) -> None:
+        """Handle the first 2xx response of a fork, after it was forwarded upstream."""
+
+    # -- a branch to a contact with push parameters starts and ends -------------------------------
+
+    def delay_branch(self, branch: Branch, now: float) -> bool:
+        """Return True to keep the branch from being sent; the feature then starts or closes it."""
+        return False
+
+    def on_branch_unreachable(self, branch: Branch, status: int, now: float) -> None:
+        """Handle a branch that failed without a response, or with 430 Flow Failed."""
+
+    # -- a message is forwarded without a transaction ---------------------------------------------
+
+    def delay_stateless(
+        self, message: Message, resume: Callable[[Message], None], receiver: Address | None
+    ) -> bool:
+        """Return True to hold an ACK or response back; the feature then calls `resume` with it."""
+        return False
+
+
+class DialogObserver:
+    """Base class of the feature that tracks dialogs; `relay.dialog` is the dialog of a request."""
+
+    def attach_hooks(self, features: Features) -> None:
+        """Become the dialog observer of a worker."""
+        features.dialogs = self
+
+    def find_dialog(self, relay: Relay) -> Dialog | None:
+        """Return the dialog that a request belongs to or creates; None if none is tracked."""
+        return None
+
+    def before_forward(self, relay: Relay) -> int:
+        """Return 0 to let a request be forwarded statefully, or the status to reject it with."""
+        return 0
+
+    def on_rejected(self, relay: Relay, status: int) -> None:
+        """Handle a request that was rejected or dropped before any branch was sent."""
+
+    def on_branch_sent(self, fork: BranchUser) -> None:
+        """Handle a branch that is about to be sent."""
+
+    def on_response(
+        self, fork: BranchUser, status: int, message: Message | None, branch: Branch
+    ) -> None:
+        """Handle a 1xx or 2xx response that was forwarded; the fast path may pass no `message`."""
+
+    def on_branch_ended(self, fork: BranchUser, branch: Branch, message: Message | None) -> None:
+        """Handle an INVITE branch that has ended while the caller has no final response yet."""
+
+    def on_fork_succeeded(self, fork: BranchUser) -> None:
+        """Handle the first 2xx response, just before the fork releases its request."""
+
+    def on_fork_failed(self, fork: BranchUser, chosen: Branch | None) -> None:
+        """Handle a fork that has ended without a 2xx response; `chosen` is its best failure."""
+
+    def is_handled_elsewhere(self, relay: Relay, heard: bool, unheard: list[Branch]) -> bool:
+        """Return True if another anycast node receives the responses to this INVITE."""
+        return False
+
+    def before_stateless_request(self, relay: Relay) -> bool:
+        """Return True to let an ACK or CANCEL be forwarded, False if it was consumed."""
+        return True
+
+    def on_ack_sent(self, relay: Relay) -> None:
+        """Handle an ACK that was forwarded."""
+
+    def restore_response(self, response: Message) -> Message:
+        """Return a response without a transaction with the CSeq and names of its request."""
+        return response
+
+    def on_stateless_response(self, response: Message, source: Address, listener: int) -> None:
+        """Handle a response that is forwarded without a transaction."""
+
+    def on_unmatched_response(self, response: Message) -> bool:
+        """Handle a response to a local request that has no transaction; True if it was used."""
+        return False
+
+
+class TopologyFilter:
+    """Base class of the feature that hides topology; by itself it changes nothing.
+
+    The core and the policy see only internal messages: those that would exist without hiding.
+    """
+
+    def attach_hooks(self, features: Features) -> None:
+        """Become the topology filter of a worker."""
+        features.topology = self
+
+    def restore_request(self, request: Message) -> tuple[Message, Hidden | None] | None:
+        """Return the internal form of a request and its call's state; None if it has no other."""
+        return None
+
+    def restore_response(self, response: Message) -> Message:
+        """Return the internal form of a received response."""
+        return response
+
+    def restore_replaces(self, value: bytes) -> bytes:
+        """Return the internal form of a Replaces header value."""
+        return value
+
+    def state_of_invite(self, request: Message) -> Hidden | None:
+        """Return the state with which the INVITE of an ACK or CANCEL was sent; None if none."""
+        return None
+
+    def build_request(
+        self, relay: Relay, target: Target, branch: bytes, listener: int, breadth: int
+    ) -> bytes:
+        """Return the external form of `Relay.build` for a request that has `relay.hiding` set."""
+        raise NotImplementedError("only a topology filter sets relay.hiding")
+
+    def rewrite_response(self, response: Message, datagram: bytes, dialog: Dialog | None) -> bytes:
+        """Return the external form of `datagram`, which is `response` as it is forwarded."""
+        return datagram
+
+    def rewrite_local_response(self, relay: Relay, datagram: bytes) -> bytes:
+        """Return the external form of a response that this server has generated."""
+        return datagram
+
+    def on_stateless_response(self, response: Message) -> None:
+        """Handle a restored response that is forwarded without a transaction."""
+
+
+_NO_FILTER = TopologyFilter()
+
+
+def topology_of(worker: WorkerContext) -> TopologyFilter:
+    """Return the topology filter of a worker, or one that changes nothing."""
+    installed = worker.features.topology
+    return _NO_FILTER if installed is None else installed

@@ -1,0 +1,41 @@
+cimport cython
+from proxy.constants cimport reason_phrase
+from proxy.core.context cimport WorkerContext
+from proxy.core.header_changes cimport HeaderChanges
+from proxy.core.hooks cimport DialogObserver
+from proxy.core.privacy cimport caller_of, is_nobody, realm_shown
+from proxy.core.request cimport Outcome, ServerRequest
+from proxy.core.targets cimport ways_to
+from proxy.core.user cimport User
+from proxy.dialog.dialog cimport Dialog
+from proxy.registrar.domains cimport Domains
+from proxy.registrar.lookup cimport Target
+from proxy.sip.address cimport Address
+from proxy.sip.grammar cimport cut, holds
+from proxy.sip.message cimport Message
+from proxy.sip.uri cimport Uri, parse_uri
+
+cdef list FORGOTTEN
+cdef bytes NO_PHONE
+
+cdef class ProxyRequest(ServerRequest):
+    @cython.locals(worker=WorkerContext, called=Uri)
+    cpdef list lookup(self, object uri=*)
+    cdef Uri _parsed_uri(self)
+    @cython.locals(worker=WorkerContext, domains=Domains, host=bytes, home=bytes, caller=Uri,
+                   end=Py_ssize_t)
+    cdef bint _is_from_colleague(self) except *
+    cpdef record_route(self)
+    @cython.locals(lines=HeaderChanges)
+    cpdef add_header(self, object name, object value, Target target=*)
+    @cython.locals(phrase=bytes)
+    cpdef reply(self, int status, object reason=*, object headers=*, object body=*)
+    cpdef drop(self)
+    cpdef Outcome relay(self, list targets=*, object timeout=*, object silence=*, bint ring_on=*)
+    @cython.locals(calls=DialogObserver)
+    cdef Dialog _dialog(self)
+
+@cython.locals(target=Target)
+cdef check_targets(WorkerContext worker, list targets)
+@cython.locals(made=ProxyRequest, kind=type)
+cpdef ProxyRequest request_from(WorkerContext worker, Message message, Address source, int listener)

@@ -1,0 +1,247 @@
+"""The routing operations on a request that the policy API and the features share."""
+
+from __future__ import annotations
+
+import cython
+
+from proxy.constants import reason_phrase
+from proxy.core.context import WorkerContext
+from proxy.core.header_changes import HeaderChanges
+from proxy.core.policy_usage import FORGOTTEN
+from proxy.core.privacy import caller_of, is_nobody, realm_shown
+from proxy.core.request import Outcome, ServerRequest
+from proxy.core.runner import Text
+from proxy.core.targets import ways_to
+from proxy.core.user import User
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.refusers import NO_PHONE
+from proxy.registrar.lookup import Target
+from proxy.sip.address import Address
+from proxy.sip.grammar import as_bytes, as_text
+from proxy.sip.message import Message
+from proxy.sip.uri import Uri, parse_uri
+
+if not cython.compiled:
+    from proxy.sip.grammar import cut, holds
+
+
+class ProxyRequest(ServerRequest):
+    """A request that can be inspected, looked up, replied to and relayed."""
+
+    @property
+    def uri(self) -> Uri:
+        """The Request-URI, parsed."""
+        return self._parsed_uri()
+
+    def _parsed_uri(self) -> Uri:
+        """As `uri`, which compiled is an attribute that has to be looked up by its name."""
+        if self._uri is None:
+            self._uri = parse_uri(self.relaying.request_uri)
+        return self._uri
+
+    @property
+    def is_for_us(self) -> bool:
+        """Whether the Request-URI names one of our domains or listeners, or emergency services."""
+        identity = self.worker.identity
+        text = self.relaying.request_uri
+        plain = not holds(text, b"@")  # as in keep-alives, which all name the same few
+        if plain and self._uri is None:
+            self._uri = identity.known(text)
+            if self._uri is not None:
+                return True
+        uri = self._parsed_uri()
+        if identity.is_ours(uri):
+            if plain:
+                identity.remember(uri)
+            return True
+        return not uri.is_sip and self.is_emergency
+
+    @property
+    def is_emergency(self) -> bool:
+        """Whether this belongs to an emergency call, by `[routing] emergency`."""
+        return self.worker.emergency.has(self.message)
+
+    @property
+    def is_from_us(self) -> bool:
+        """Whether the caller claims to be at one of our domains, whatever port it adds.
+
+        By its From, or if that withholds its number by P-Preferred-Identity or its credentials.
+        """
+        if self.forwarder is not None:
+            return True
+        identity = self.worker.identity
+        uri = parse_uri(self.message.from_uri)
+        if identity.names_us(uri):
+            return True
+        if not is_nobody(uri):
+            return False
+        caller = caller_of(self.message)
+        if caller is not None:
+            return identity.names_us(caller)
+        realm = realm_shown(self.message)
+        if not realm:
+            return False
+        for feature in self.worker.features.serves_realm:
+            if feature.serves_realm(realm):
+                return True
+        return identity.serves(realm)
+
+    @property
+    def is_from_colleague(self) -> bool:
+        """Whether the caller claims to be a user of the domain that is called."""
+        return self._is_from_colleague()
+
+    def _is_from_colleague(self) -> bool:
+        """As `is_from_colleague`; nearly always From and Request-URI spell the domain alike."""
+        domains, host = self.worker.registrar.rules.domains, self._parsed_uri().host
+        home = domains.home_of(host)
+        if self.forwarder is not None:
+            return home is not None and home == self.forwarder.domain
+        if home is None:
+            return False
+        data, start, end = self.message.data, self.message.from_at[2], self.message.from_at[3]
+        is_alike = cut(data, end - len(host) - 1, end) == b"@" + host
+        # In another scheme the same letters name no domain: nobody would ask for a password.
+        if (
+            is_alike
+            and cut(data, start, start + 4) == b"sip:"
+            and self.worker.identity.serves(host)
+        ):
+            return True
+        caller = caller_of(self.message)
+        return caller is not None and is_colleague(self.worker, caller, home)
+
+    @property
+    def has_route(self) -> bool:
+        """Whether Route values are left after our own have been taken off."""
+        return len(self.relaying.routes()) > 0
+
+    @property
+    def came_by_our_route(self) -> bool:
+        """Whether the Route was one of ours, with the cookie of this dialog."""
+        return self.own_route
+
+    def lookup(self, uri: Text | None = None) -> list[Target]:
+        """The registered contacts of the Request-URI, or `uri`, that take this method, by q.
+
+        An emergency call, by whatever name, rings whoever has registered as an emergency number.
+        """
+        worker = self.worker
+        uri = None if uri is None else as_bytes(uri)
+        called = self._parsed_uri() if uri is None else parse_uri(uri)
+        found = worker.registrar.phones_of(called, self.method, worker.wall)
+        if not found and uri is None and self.is_emergency:
+            for number in worker.emergency.addresses(worker.identity.host):
+                found += self.lookup(number)
+        if not found:
+            self.refuser = NO_PHONE
+        return ways_to(worker, self, uri or self.relaying.request_uri, found)
+
+    @property
+    def dialog(self) -> Dialog | None:
+        """The tracked dialog that this request belongs to, or sets up; None if there is none."""
+        return self._dialog()
+
+    def _dialog(self) -> Dialog | None:
+        """As `dialog`, which compiled is an attribute that has to be looked up by its name."""
+        calls = self.worker.features.dialogs
+        return None if calls is None else calls.find_dialog(self.relaying)
+
+    def record_route(self) -> None:
+        """Stay in the path of the dialog's later requests (§16.6 step 4)."""
+        self.relaying.record_route = True
+
+    def add_header(self, name: Text, value: Text, target: Target | None = None) -> None:
+        """Add a header line to what will be relayed, or only to what `target` gets."""
+        if target is None:
+            self.relaying.amended().add(as_bytes(name), as_bytes(value))
+            return
+        lines = HeaderChanges(self.message)
+        lines.add(as_bytes(name), as_bytes(value))
+        target.headers += lines.insert()
+
+    def reply(self, status: int, reason: Text = "", headers: Text = b"", body: Text = b"") -> None:
+        """Answer the request; `headers` are whole lines, CRLF included."""
+        if not 100 <= status <= 699:
+            raise ValueError(f"a status is 100 to 699, not {status}")
+        if isinstance(reason, bytes):
+            reason = as_text(reason)
+        if isinstance(headers, str):
+            headers = as_bytes(headers)
+        if reason and not reason.isprintable():
+            raise ValueError("a reason holds no line ends and no control characters")
+        if headers and (not headers.endswith(b"\r\n") or b"\0" in headers):
+            raise ValueError("headers are whole lines, CRLF included")
+        phrase = reason.encode() if reason else reason_phrase(status)
+        if status >= 200 and (self.unconfirmed or FORGOTTEN):
+            raise self.forgotten()
+        forwarded = self.forwarder is not None and self.been is not None
+        if status >= 300 and forwarded:  # which is not for the caller to hear
+            self.unplaced = status
+            return
+        self.answer(status, phrase, headers, body if isinstance(body, bytes) else as_bytes(body))
+
+    def drop(self) -> None:
+        """Do not answer at all."""
+        self.dropped = True
+
+    def relay(
+        self,
+        targets: list[Target] | None = None,
+        timeout: float | None = None,
+        silence: float | None = None,
+        ring_on: bool = False,
+    ) -> Outcome:
+        """Send the request on (§16): to `targets`, else along its Route or to its Request-URI.
+
+        After `timeout` seconds without an answer what rings is cancelled, and the outcome is 408.
+        Whoever has sent nothing for `silence` seconds, not even a provisional response, is given
+        up for the next address of its name; without one the outcome is 408 as well.
+        With `ring_on` the others go on when somebody declines for all (6xx).
+        While another relay is under way this one joins it.
+        """
+        if self.unconfirmed or FORGOTTEN:
+            raise self.forgotten()
+        if targets is not None:
+            check_targets(self.worker, targets)
+        return self.forward(targets, timeout, silence, ring_on)
+
+
+def check_targets(worker: WorkerContext, targets: list[Target]) -> None:
+    """TypeError for what is no target, ValueError for one that no listener of ours can send."""
+    for target in targets:
+        if not isinstance(target, Target):
+            raise TypeError(f"relay takes what lookup() or target_for() made, not {target!r}")
+        if target.socket and not target.methods and target.socket not in worker.identity.sockets:
+            names = b", ".join(sorted(worker.identity.sockets)).decode()
+            raise ValueError(f"{target.socket!r} is none of the listeners: {names}")
+
+
+def is_colleague(worker: WorkerContext, user: Uri, home: bytes) -> bool:
+    """Whether somebody is a user of the same domain; where users are one by any name, of ours.
+
+    Who names our address with a port that is none of ours is not asked for a password.
+    """
+    domains = worker.registrar.rules.domains
+    own = domains.home_of(user.host)
+    is_one = own is not None and (not domains.apart or own == home)
+    return is_one and worker.identity.names_us(user)
+
+
+def request_from(
+    worker: WorkerContext, message: Message, source: Address, listener: int
+) -> ProxyRequest:
+    """A Request, without the cost of calling a class, which is that of most of a policy."""
+    kind: type[ProxyRequest] = worker.request_class
+    made = kind.__new__(kind)
+    made.begin(worker, message, source, listener)
+    return made
+
+
+def call_from(
+    worker: WorkerContext, invite: Message, source: Address, listener: int, user: User | None
+) -> ProxyRequest:
+    """An INVITE of ours for somebody else, at the expense of `user`."""
+    made = request_from(worker, invite, source, listener)
+    made.forwarder = user
+    return made

@@ -1,0 +1,104 @@
+"""The features that are installed in one worker, and the hooks that each has subscribed to."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, TypeVar
+
+if TYPE_CHECKING:
+    from proxy.core.hooks import DialogObserver, Feature, TopologyFilter
+
+T = TypeVar("T")
+
+
+class Features:
+    """The installed features by class; each attribute lists the subscribers of one hook.
+
+    The core reads only the hook attributes. The policy API and other features look a feature up
+    by its class each time they need it, because a reload replaces some of them.
+    """
+
+    dialogs: DialogObserver | None
+    topology: TopologyFilter | None
+    on_foreign_route: tuple[Feature, ...]
+    on_in_dialog_request: tuple[Feature, ...]
+    on_request: tuple[Feature, ...]
+    save_registration: tuple[Feature, ...]
+    delay_register_response: tuple[Feature, ...]
+    serves_realm: tuple[Feature, ...]
+    is_challenge_response: tuple[Feature, ...]
+    is_trusted: tuple[Feature, ...]
+    local_name_for: tuple[Feature, ...]
+    select_contacts: tuple[Feature, ...]
+    can_wake: tuple[Feature, ...]
+    find_target: tuple[Feature, ...]
+    on_default_target: tuple[Feature, ...]
+    check_destination: tuple[Feature, ...]
+    before_relay: tuple[Feature, ...]
+    create_fork: tuple[Feature, ...]
+    on_long_wait: tuple[Feature, ...]
+    on_wait_ended: tuple[Feature, ...]
+    on_fork_failed: tuple[Feature, ...]
+    on_fork_succeeded: tuple[Feature, ...]
+    delay_branch: tuple[Feature, ...]
+    on_branch_unreachable: tuple[Feature, ...]
+    delay_stateless: tuple[Feature, ...]
+
+    def __init__(self) -> None:
+        self._installed: dict[Any, Any] = {}
+        self._attach_all()
+
+    def get(self, kind: type[T]) -> T | None:
+        """Return the installed feature of a class; None if the feature is off."""
+        found: T | None = self._installed.get(kind)
+        return found
+
+    def __contains__(self, kind: type) -> bool:
+        return kind in self._installed
+
+    def __getitem__(self, kind: type[T]) -> T:
+        """Return the installed feature of a class; raise KeyError if the feature is off."""
+        found: T = self._installed[kind]
+        return found
+
+    def __setitem__(self, kind: type[T], feature: T | None) -> None:
+        """Install or replace the feature of a class; None turns it off."""
+        if feature is None:
+            self._installed.pop(kind, None)
+        else:
+            self._installed[kind] = feature
+        self._attach_all()
+
+    def _attach_all(self) -> None:
+        self.dialogs = self.topology = None
+        for name in HOOKS:
+            setattr(self, name, ())
+        for feature in self._installed.values():
+            if hasattr(feature, "attach_hooks"):
+                feature.attach_hooks(self)
+
+
+HOOKS = (
+    "on_foreign_route",
+    "on_in_dialog_request",
+    "on_request",
+    "save_registration",
+    "delay_register_response",
+    "serves_realm",
+    "is_challenge_response",
+    "is_trusted",
+    "local_name_for",
+    "select_contacts",
+    "can_wake",
+    "find_target",
+    "on_default_target",
+    "check_destination",
+    "before_relay",
+    "create_fork",
+    "on_long_wait",
+    "on_wait_ended",
+    "on_fork_failed",
+    "on_fork_succeeded",
+    "delay_branch",
+    "on_branch_unreachable",
+    "delay_stateless",
+)

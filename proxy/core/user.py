@@ -1,0 +1,22 @@
+"""The user on whose behalf a request is sent."""
+
+from __future__ import annotations
+
+
+class User:
+    """Somebody who has shown that they know a password."""
+
+    __slots__ = ("domain", "name", "realm")
+
+    def __init__(self, name: bytes, realm: bytes, domain: bytes = b"") -> None:
+        self.name = name
+        self.realm = realm
+        self.domain = domain or realm
+
+    @property
+    def aor(self) -> bytes:
+        """user@domain."""
+        return self.name + b"@" + self.domain
+
+    def __repr__(self) -> str:
+        return f"User({self.aor!r})"

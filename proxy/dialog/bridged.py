@@ -1,0 +1,24 @@
+"""Finds the dialog that another one is bridged with."""
+
+from __future__ import annotations
+
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.joint import joint_in
+from proxy.dialog.record import find_leg
+from proxy.dialog.tracker import Tracker
+
+
+def bridged_dialog(tracker: Tracker, dialog: Dialog) -> Dialog | None:
+    """Return the other dialog of a bridge, seen from its bridged leg; None if there is none."""
+    joint = joint_in(dialog.payload)
+    end = None if joint is None else joint.partner
+    if end is None:
+        return None
+    found = tracker.open(end.key)
+    if found is None or found.did != end.did:
+        return None
+    leg = find_leg(found.payload, end.tag)
+    if leg < 0:
+        return None
+    found.leg, found.from_caller = leg, end.is_caller
+    return found

@@ -1,0 +1,16 @@
+cimport cython
+from proxy.core.context cimport WorkerContext
+from proxy.core.proxy_request cimport ProxyRequest
+from proxy.core.relay cimport Relay
+from proxy.dialog.dialog cimport Dialog
+from proxy.features.dialog_tracking.call_tracker cimport CallTracker
+
+cdef bytes LIMIT, OVERLOAD
+
+cpdef CallTracker call_tracker_of(WorkerContext worker)
+@cython.locals(calls=CallTracker, relay=Relay)
+cpdef bint track_call(ProxyRequest request, str flags=*, int timeout=*, object tag=*) except *
+@cython.locals(dialog=Dialog)
+cpdef bint add_to_profile(ProxyRequest request, object name, object value, object limit) except *
+@cython.locals(dialog=Dialog)
+cpdef bint remove_from_profile(ProxyRequest request, object name, object value) except *

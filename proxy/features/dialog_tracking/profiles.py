@@ -1,0 +1,65 @@
+"""Starts to track a call on behalf of its request, and counts the call in dialog profiles."""
+
+from __future__ import annotations
+
+from proxy.core.context import WorkerContext
+from proxy.core.proxy_request import ProxyRequest
+from proxy.core.runner import Text
+from proxy.dialog.refusers import LIMIT, OVERLOAD
+from proxy.dialog.rules import flag_bits
+from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.sip.grammar import as_bytes, as_text
+
+
+def call_tracker_of(worker: WorkerContext) -> CallTracker:
+    """Return the call tracker of a worker; raise RuntimeError if dialog tracking is off."""
+    calls = worker.features.get(CallTracker)
+    if calls is None:
+        raise RuntimeError("[dialog] is not enabled")
+    return calls
+
+
+def track_call(request: ProxyRequest, flags: str = "", timeout: int = 0, tag: Text = "") -> bool:
+    """Track the dialogs that an initial INVITE creates; return False if the table is full."""
+    if request.method != "INVITE" or request.in_dialog:
+        raise ValueError("only an INVITE outside a dialog sets one up")
+    calls, relay = call_tracker_of(request.worker), request.relaying
+    cluster = calls.tracker.store.cluster
+    tag = as_bytes(tag)
+    if tag and cluster is not None and not cluster.has_tag(tag):
+        raise ValueError(f"[cluster] tags has no {as_text(tag)}")
+    request.record_route()
+    if not calls.begin(relay, flag_bits(flags), timeout, tag):
+        request.refuser = OVERLOAD
+        return False
+    if relay.dialog is not None:
+        relay.dialog.cancelled = request.cancelled
+        context = request.context  # of a relay that has failed; no other may follow
+        if context is not None and context.final_status:
+            calls.on_rejected(relay, context.final_status)
+        elif context is not None and not context.open:
+            context.calls = calls
+    return True
+
+
+def add_to_profile(request: ProxyRequest, name: Text, value: Text, limit: int | None) -> bool:
+    """Count a request's call in a profile; return False if that already has `limit` calls."""
+    if limit is not None and request.is_emergency:
+        limit = None
+    dialog = request._dialog()
+    if dialog is None:
+        if not track_call(request):
+            return False
+        dialog = request._dialog()
+    if dialog is not None and (limit is None or limit > 0):
+        joined: bool = dialog.join(as_bytes(name), as_bytes(value), limit or 0)
+        if joined:
+            return True
+    request.refuser = LIMIT + as_bytes(name)
+    return False
+
+
+def remove_from_profile(request: ProxyRequest, name: Text, value: Text) -> bool:
+    """Remove a request's call from a profile; return False if it was not in it."""
+    dialog = request._dialog()
+    return dialog is not None and dialog.leave(as_bytes(name), as_bytes(value))

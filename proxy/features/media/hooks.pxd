@@ -1,0 +1,16 @@
+cimport cython
+from proxy.core.context cimport WorkerContext
+from proxy.core.hooks cimport Feature
+from proxy.core.relay cimport Relay
+from proxy.dialog.dialog cimport Dialog
+from proxy.shm.packed cimport get_u32
+from proxy.sip.address cimport Address
+from proxy.sip.message cimport Message
+
+cdef int AT_FLAGS, MEDIA
+
+cdef class MediaHooks(Feature):
+    cdef WorkerContext worker
+    @cython.locals(dialog=Dialog)
+    cpdef object create_fork(self, Relay relay)
+    cpdef bint delay_stateless(self, Message message, object resume, Address receiver) except -1

@@ -1,0 +1,47 @@
+"""Attaches media anchoring to the core."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import cython
+
+from proxy.core.context import WorkerContext
+from proxy.core.hooks import Feature
+from proxy.core.relay import Relay
+from proxy.dialog.layout import AT_FLAGS, MEDIA
+from proxy.features.media.anchored_fork import fork_for
+from proxy.features.media.anchoring import Anchoring
+from proxy.features.media.stateless_sdp import awaits_engine
+from proxy.sip.address import Address
+from proxy.sip.message import Message
+
+if not cython.compiled:
+    from proxy.shm.words import get_u32
+
+
+class MediaHooks(Feature):
+    """Passes the SDP of anchored calls through their media relay."""
+
+    def __init__(self, worker: WorkerContext) -> None:
+        self.worker = worker
+
+    def create_fork(self, relay: Relay) -> Any:
+        """Return a fork that waits for the media relay, if the request's call is anchored."""
+        dialog = relay.dialog
+        if dialog is None or not get_u32(dialog.payload, AT_FLAGS) & MEDIA:
+            return None
+        return fork_for(relay, dialog)
+
+    def delay_stateless(
+        self, message: Message, resume: Callable[[Message], None], receiver: Address | None
+    ) -> bool:
+        """Hold an ACK or response back until the media relay has rewritten its SDP."""
+        return awaits_engine(self.worker, message, resume, receiver)
+
+
+def install_media(worker: WorkerContext, media: Anchoring | None) -> None:
+    """Turn media anchoring on in a worker, or off with None."""
+    worker.features[Anchoring] = media
+    worker.features[MediaHooks] = None if media is None else MediaHooks(worker)

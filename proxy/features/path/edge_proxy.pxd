@@ -1,0 +1,9 @@
+cimport cython
+from proxy.core.hooks cimport Feature
+from proxy.core.relay cimport Relay
+from proxy.registrar.lookup cimport Target, target_for
+
+cdef class EdgeProxy(Feature):
+    @cython.locals(target=Target)
+    cpdef Target find_target(self, Relay relay)
+    cpdef on_fork_succeeded(self, Relay relay)

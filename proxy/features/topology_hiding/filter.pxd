@@ -1,0 +1,23 @@
+cimport cython
+from proxy.core.context cimport WorkerContext
+from proxy.core.hooks cimport TopologyFilter
+from proxy.core.relay cimport Relay
+from proxy.dialog.dialog cimport Dialog
+from proxy.features.topology_hiding.outgoing cimport build_hidden
+from proxy.features.topology_hiding.requests cimport uncovered
+from proxy.features.topology_hiding.responses cimport concealed, revealed
+from proxy.registrar.lookup cimport Target
+from proxy.sip.message cimport Message
+
+cdef class TopologyHiding(TopologyFilter):
+    cdef WorkerContext worker
+    cdef public bint used_by_policy
+    cpdef tuple restore_request(self, Message request)
+    cpdef Message restore_response(self, Message response)
+    cpdef bytes restore_replaces(self, bytes value)
+    cpdef object state_of_invite(self, Message request)
+    cpdef bytes build_request(
+        self, Relay relay, Target target, bytes branch, int listener, int breadth)
+    cpdef bytes rewrite_response(self, Message response, bytes datagram, Dialog dialog)
+    cpdef bytes rewrite_local_response(self, Relay relay, bytes datagram)
+    cpdef on_stateless_response(self, Message response)
