@@ -17,12 +17,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.joint import AGREEING, ASKING, MOVING, End, Plan
+from proxy.dialog.joint import AGREEING, End, Plan
 from proxy.features.b2bua.attended_transfer import DIRECTION, on_hold
 from proxy.features.b2bua.bridged_media import is_carried, seen_by_engine
 from proxy.features.b2bua.messages import within
 from proxy.features.b2bua.refer import side_of
 from proxy.features.b2bua.reinvite import Reinvite, Then
+from proxy.features.b2bua.states import TransferEvent
 from proxy.features.media.anchoring import caller_of, session_of
 from proxy.features.media.session import Side
 from proxy.sip.description import NOWHERE, description_of, parse_description
@@ -179,12 +180,12 @@ def correct(transfer: Transfer, text: bytes) -> None:
     """Let the new party hear what who is moved says instead, or ask it, if it has called."""
     _, plan = transfer.opened()
     if plan is not None and plan.is_known:
-        transfer.note(step=ASKING, offer=b"", offered=b"")
+        transfer.advance(TransferEvent.TARGET_OFFER_NEEDED, offer=b"", offered=b"")
         transfer.taker = b""
         transfer.go_on()
     elif plan is not None:
         plan.said = text
-        transfer.note(step=AGREEING, said=text, agreed_as=0)
+        transfer.advance(TransferEvent.TRANSFEREE_CHANGED_SDP, said=text, agreed_as=0)
         Correction(transfer, plan).begin()
 
 
@@ -199,7 +200,7 @@ def agreed(transfer: Transfer, said: bytes, answer: bytes) -> None:
     elif transfer.settle(answer, join):
         return
     elif has_moved(answer, plan.offer):
-        transfer.note(step=MOVING, moved_as=0, asks=1)
+        transfer.advance(TransferEvent.TARGET_CHANGED_SDP, moved_as=0, asks=1)
         transfer.move_again()
     else:
         join()

@@ -26,7 +26,6 @@ from proxy.dialog.joint import (
     CALLING,
     FAILED,
     JOINED,
-    JOINING,
     MOVING,
     End,
     Joint,
@@ -64,6 +63,7 @@ from proxy.features.b2bua.offer_answer import (
 from proxy.features.b2bua.refer import news
 from proxy.features.b2bua.reinvite import ROUNDS, Then, nothing
 from proxy.features.b2bua.session_refresh import to_renew
+from proxy.features.b2bua.states import TransferEvent, next_step
 from proxy.features.media.anchoring import Anchoring, caller_of, is_anchored
 from proxy.features.media.music_on_hold import play, stop
 from proxy.features.topology_hiding.session_timers import note as note_timers
@@ -189,8 +189,8 @@ class Transfer(Timed):
     def begin_move(self, wanted: Plan) -> None:
         """Note what the new party says, and let who is moved hear it."""
         number = wanted.moved_as if wanted.step == MOVING else 0
-        if self.note(
-            step=MOVING,
+        if self.advance(
+            TransferEvent.TARGET_SDP,
             callee=wanted.callee,
             offer=wanted.offer,
             acked_as=wanted.acked_as,
@@ -273,7 +273,7 @@ class Transfer(Timed):
         if self.pauses > ROUNDS:
             self.give_up(b"491 Request Pending")
             return
-        self.gives_way = self.note(step=MOVING, moved_as=0)
+        self.gives_way = self.advance(TransferEvent.GLARE, moved_as=0)
         self.worker.layer.timers.start(self.worker.now, PAUSE_S, self, AGAIN)
 
     def move_again(self) -> None:
@@ -326,7 +326,7 @@ class Transfer(Timed):
 
     def join(self, number: int, answer: bytes) -> None:
         """Note what the new party is to get in its ACK: from here on nobody is asked again."""
-        if self.note(step=JOINING, answer=answer, acked_as=number):
+        if self.advance(TransferEvent.SDP_AGREED, answer=answer, acked_as=number):
             self.connect_both()
 
     def connect_both(self) -> None:
@@ -353,7 +353,9 @@ class Transfer(Timed):
             other.change(partial(self.connect, end=moved.other, partner=there, counts=counts))
 
         def note(record: DialogRecord, plan: Plan) -> bool:
-            plan.step, plan.offer = JOINED, b""
+            if not _take_step(plan, TransferEvent.LEGS_BRIDGED):
+                return False
+            plan.offer = b""
             if plan.is_known:  # whoever has that call sends the ACK
                 plan.answer, plan.acked_as = b"", 0
             gone = End(record.key, dialog.did, plan.tag, bool(plan.is_caller))
@@ -477,14 +479,7 @@ class Transfer(Timed):
 
     def fail(self, status: bytes) -> None:
         """Nobody is moved: who has asked for it talks on."""
-
-        def note(record: DialogRecord, plan: Plan) -> bool:
-            if plan.step == JOINED:
-                return False
-            plan.step, plan.outcome = FAILED, status
-            return True
-
-        if self.revise(note):
+        if self.advance(TransferEvent.FAILURE, outcome=status):
             self.worker.counters.add(TRANSFERS_FAILED, 1)
             self.tell(status, self.end_failed)
 
@@ -616,6 +611,18 @@ class Transfer(Timed):
 
         return self.revise(put)
 
+    def advance(self, event: TransferEvent, **values: bytes | int) -> bool:
+        """Store the step that follows an event, with these fields; False if it is ignored."""
+
+        def put(record: DialogRecord, plan: Plan) -> bool:
+            if not _take_step(plan, event):
+                return False
+            for name, value in values.items():
+                setattr(plan, name, value)
+            return True
+
+        return self.revise(put)
+
     def outlive(self) -> None:
         """Note that somebody is at it, and has been for a while; a session may need a refresh."""
         dialog, plan = self.opened()
@@ -685,6 +692,14 @@ class Transfer(Timed):
             if self.interlude is not None:
                 self.interlude.forget()
                 self.interlude = None
+
+
+def _take_step(plan: Plan, event: TransferEvent) -> bool:
+    """Apply an event to the step of a transfer; return False if it is ignored."""
+    step = next_step(plan.step, event)
+    if step is not None:
+        plan.step = step
+    return step is not None
 
 
 def moved_end(dialog: Dialog, plan: Plan) -> End:

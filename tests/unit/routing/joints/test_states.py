@@ -1,0 +1,32 @@
+"""Properties of the transfer state machine."""
+
+from proxy.dialog.joint import ASKING, CALLING, FAILED, JOINED
+from proxy.features.b2bua.states import TRANSITIONS, TransferEvent, next_step
+
+
+def reachable_from(start):
+    found, pending = set(), [start]
+    while pending:
+        new = set(TRANSITIONS[pending.pop()].values()) - found
+        found |= new
+        pending += new
+    return found
+
+
+def test_blind_and_attended_transfers_can_complete():
+    assert JOINED in reachable_from(CALLING)
+    assert JOINED in reachable_from(ASKING)
+
+
+def test_transfer_can_fail_at_every_step_until_the_legs_are_bridged():
+    failing = {step for step in TRANSITIONS if next_step(step, TransferEvent.FAILURE) == FAILED}
+    assert failing == set(TRANSITIONS) - {JOINED}
+
+
+def test_no_event_revives_a_finished_transfer():
+    assert reachable_from(JOINED) == set()
+    assert reachable_from(FAILED) == {FAILED}
+
+
+def test_step_of_a_later_version_ignores_events():
+    assert next_step(b"conferencing", TransferEvent.FAILURE) is None
