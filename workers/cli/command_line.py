@@ -352,7 +352,7 @@ def db_remove_user(user: str, config: Path) -> None:
         print(f"{name}@{domain} removed.")
     finally:  # also where a later database is away
         if is_found:
-            _tell_server(config, "auth_drop", {"user": name, "realm": domain})
+            _tell_server(config, "auth_drop", {"user": name, "realm": domain, "removed": "1"})
             _tell_server(config, "ul_rm", {"table_name": "location", "aor": f"{name}@{domain}"})
 
 

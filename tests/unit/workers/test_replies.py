@@ -390,6 +390,9 @@ class Clusterer:
         self.page.write(orjson.dumps(known))
 
     def put(self, message: bytes) -> bool:
+        if message[0] == InternalMessage.AUTH_DROP:
+            self.heard.append(f"AUTH_DROP {orjson.loads(message[1:])[:3]}")  # without the time
+            return True
         order = orjson.loads(message[1:])
         self.heard.append(
             f"{InternalMessage(message[0]).name} {order['name']} {order['arguments']}"

@@ -18,7 +18,7 @@ from workers.control.commands.command import (
     text,
 )
 from workers.runtime.internal_messages import InternalMessage, send_internal
-from workers.runtime.user_cache import cache_of, forget_all, kept_under
+from workers.runtime.user_cache import cache_of, drop_on_peers, forget_all, kept_under
 from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS, AccessTables
 
 KINDS: Final = {b"s": "subscribers", b"a": "aliases", b"u": "uris"}
@@ -74,8 +74,14 @@ class Access(CommandGroup):
         }
 
     @command
-    def auth_drop(self, user: str = "", realm: str = "") -> str:
-        """Forget what is cached of a user, or of all: the next request asks the database."""
+    def auth_drop(self, user: str = "", realm: str = "", removed: int = 0) -> str:
+        """Drop the cached credentials of a user, or of all users, on every node.
+
+        `removed=1` says that the user was deleted: nodes with their own copy of the table then
+        deny the user without waiting for the deletion to be replicated.
+        """
+        if not drop_on_peers(self._child, user, realm, bool(removed)):
+            raise CommandError(UNAVAILABLE, "The clusterer's inbox is full: try again")
         if user:
             if not sum(
                 [self._answers().forget(key) for key in kept_under(self._child.config, user, realm)]
