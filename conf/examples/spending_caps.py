@@ -81,7 +81,7 @@ async def route_call(request: Request, account: User | None) -> None:
     elif calls_for_help:
         await request.relay_to("carriers")
     elif request.is_emergency:
-        # Only the To or Resource-Priority header says so, which would lift join_profile's limit.
+        # A forwarded call that a carrier marked in To or Resource-Priority would have no limit.
         request.reply(403, "Not an emergency number")
     elif uri.is_sip and (number := to_e164(uri.user)):
         await call_carrier(request, account, number)

@@ -44,6 +44,10 @@ class EmergencyNames:
             return False
         return any(self._space.search(value) for value in request.named(b"Resource-Priority"))
 
+    def is_dialled(self, request: Message) -> bool:
+        """Return True if the Request-URI, as it was received, is an emergency number or URN."""
+        return self._called.match(request.request_uri) is not None
+
     def dialled(self, uri: Uri) -> bytes:
         """The user part of a Request-URI as gateways know it: for `sos`, the first number."""
         is_sos = uri.scheme == b"urn" and (SOS.match(uri.raw) or self._called.match(uri.raw))

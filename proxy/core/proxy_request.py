@@ -8,7 +8,7 @@ from proxy.constants import reason_phrase
 from proxy.core.context import WorkerContext
 from proxy.core.header_changes import HeaderChanges
 from proxy.core.policy_usage import FORGOTTEN
-from proxy.core.privacy import caller_of, is_nobody, realm_shown
+from proxy.core.privacy import caller_of, is_nobody, is_trusted, realm_shown
 from proxy.core.request import Outcome, ServerRequest
 from proxy.core.runner import Text
 from proxy.core.targets import ways_to
@@ -58,8 +58,17 @@ class ProxyRequest(ServerRequest):
 
     @property
     def is_emergency(self) -> bool:
-        """Whether this belongs to an emergency call, by `[routing] emergency`."""
-        return self.worker.emergency.has(self.message)
+        """Return True if the request belongs to an emergency call, by `[routing] emergency`.
+
+        Emergency calls are exempt from limits, and any caller can write To and Resource-Priority.
+        For a new call these headers therefore count only from a gateway or a trusted address.
+        """
+        emergency, message = self.worker.emergency, self.message
+        if not emergency.has(message):
+            return False
+        if self.in_dialog or emergency.is_dialled(message):
+            return True
+        return is_trusted(self.worker, self.source)
 
     @property
     def is_from_us(self) -> bool:

@@ -179,10 +179,15 @@ def test_carrier_receives_the_number_that_was_checked(kit, spelling):
 
 
 @pytest.mark.parametrize("marking", [{"To": "<sip:112@example.com>"}, {"To": "<urn:service:sos>"}])
-@pytest.mark.parametrize("number", [PREMIUM, INTERNATIONAL])
-def test_emergency_marking_lifts_no_cap(kit, number, marking):
+@pytest.mark.parametrize(
+    ("number", "reason"),
+    [(PREMIUM, "Destination blocked"), (INTERNATIONAL, "Too many international calls")],
+)
+def test_emergency_marking_lifts_no_cap(kit, number, reason, marking):
+    for _ in range(2):
+        connect(kit, INTERNATIONAL, "alice")
     sent = kit.request("INVITE", f"sip:{number}@example.com", headers=marking, password=PASSWORD)
-    assert sent[-1].line == "403 Not an emergency number"
+    assert sent[-1].line == f"403 {reason}"
 
 
 def test_carrier_receives_the_checked_number_in_to(kit):

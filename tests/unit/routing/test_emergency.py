@@ -124,6 +124,20 @@ def test_limits_of_a_policy_let_it_pass(tmp_path):
     assert seen == ["INVITE", "503", *["INVITE"] * 20]
 
 
+@pytest.mark.parametrize("marking", [{"To": "<tel:112>"}, {"Resource-Priority": "esnet.0"}])
+@pytest.mark.parametrize(("source", "line"), [("192.0.2.1", "503"), ("192.0.2.50", "INVITE")])
+def test_emergency_headers_lift_limits_only_for_a_gateway(tmp_path, marking, source, line):
+    script = tmp_path / "limits.py"
+    script.write_text(POLICY)
+    gateways = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}
+    kit = PolicyKit(script, profiles=["trunk"], gateways=gateways)
+    kit.request("INVITE", "sip:+4930123@example.com")
+    sent = kit.request(
+        "INVITE", "sip:+4930123@example.com", headers=marking, source=f"{source}:5060"
+    )
+    assert sent[-1].line.split()[0] == line
+
+
 def test_no_gateway_changes_an_emergency_number_however_it_is_written():
     names = EmergencyNames([b"112", b"urn:service:sos"])
     written = (b"112", b"+112", b"112;phone-context=+49", b"1120", b"sos")
