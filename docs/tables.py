@@ -14,7 +14,7 @@ from annotated_types import Ge, Le, MaxLen, MinLen
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
-from workers.convert import words as vocabulary
+from workers.convert import mappings as vocabulary
 from workers.settings.declaration import LIVE, Takes
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
 from workers.settings.script_tables import TableSettings

@@ -110,10 +110,10 @@ EXCEPTIONS = {
 }
 # What the general code decides as well: tests let both answer the same messages.
 SHORT_WAYS = {
-    "proxy/registrar/usual_refresh.pyx",
+    "proxy/registrar/fast_refresh.pyx",
     "proxy/features/auth/fast_digest.pyx",
     "proxy/core/fast_response.pyx",
-    "proxy/sip/usual_request.pyx",
+    "proxy/sip/fast_request.pyx",
 }
 # Compiled modules that declare C functions of the system, and what for.
 EXTERN = {

@@ -48,7 +48,7 @@ SLEEPERS = {
     "workers/storage/database.py::Database.transaction": (
         "in the storage process: milliseconds before a transaction that lost is tried again"
     ),
-    "workers/tables/folder.py::lock_folder": (
+    "workers/tables/runtime_dir.py::lock_folder": (
         "before the first fork, up to two seconds: the processes of a killed supervisor end first"
     ),
     "workers/udp/event_loop.py::EventLoop.rest": (

@@ -29,8 +29,8 @@ from workers.settings.certificates import Certificates
 from workers.settings.streams import StreamSettings, TlsSettings
 from workers.settings.value_types import Endpoint
 from workers.streams import event_loop
-from workers.streams.delivery import Delivery
-from workers.streams.greeting import Greeter
+from workers.streams.handshake import Greeter
+from workers.streams.worker_dispatch import Delivery
 from workers.system.stream_listeners import StreamListener, open_socket
 from workers.testing.fake_worker import address
 from workers.udp import event_loop as worker_loop

@@ -44,7 +44,7 @@ def main() -> None:
     choose_form()
     from workers import cli, start  # noqa: F401
     from workers.settings.policy_script import compile_script, run_script
-    from workers.settings.script_slips import refuse_forgotten
+    from workers.settings.script_lint import refuse_forgotten
     from workers.settings.value_types import Section
 
     for path in ROOT.glob("workers/*/process.py"):

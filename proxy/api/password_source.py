@@ -21,7 +21,7 @@ from proxy.features.policy_tools.toolbox import Toolbox
 from proxy.limits.bounds import FETCH_SECONDS, PASSWORD_BYTES
 from proxy.sip.digest import ha1s_of
 from proxy.sip.grammar import as_bytes
-from proxy.storage.kinds import Status
+from proxy.storage.queries import Status
 
 FindPassword = Callable[[Any, bytes, bytes], Coroutine[Any, Any, str | bytes | None]]
 

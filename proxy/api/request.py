@@ -25,9 +25,9 @@ from proxy.core.request import Outcome
 from proxy.core.runner import Text
 from proxy.core.user import User
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.hidden import BETWEEN, NAMED, USERS, Hidden
 from proxy.dialog.layout import MEDIA
-from proxy.dialog.refusers import PIPE, REQUEST
+from proxy.dialog.rejection_sources import PIPE, REQUEST
+from proxy.dialog.topology_hiding import BETWEEN, NAMED, USERS, Hidden
 from proxy.dialog.validation import Validity
 from proxy.errors import BadMessage
 from proxy.features.auth.address_groups import AddressGroups, AddressRow, source_group
@@ -55,7 +55,6 @@ from proxy.gateways.routes import Routes
 from proxy.limits.counters import REGISTRAR_ACCEPTED_REGS, REGISTRAR_REJECTED_REGS
 from proxy.registrar.registration import is_behind_nat
 from proxy.sip.address import Address
-from proxy.sip.description import Description, read_description
 from proxy.sip.grammar import as_bytes, as_text
 from proxy.sip.header_ids import (
     CONTACT,
@@ -67,6 +66,7 @@ from proxy.sip.header_ids import (
 )
 from proxy.sip.headers import NameAddr, parse_contacts, parse_name_addr, renamed
 from proxy.sip.message import Message
+from proxy.sip.sdp import Description, read_description
 from proxy.sip.uri import Uri, parse_uri, uri_with
 
 if cython.compiled:

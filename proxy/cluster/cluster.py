@@ -19,7 +19,7 @@ from proxy.cluster.frames import Frame, decode
 from proxy.cluster.link import Link, LinkEvent, LinkState
 from proxy.cluster.membership import Membership
 from proxy.cluster.messages import Beat, CountsTold, FrameKind
-from proxy.cluster.places import Places, Sharing
+from proxy.cluster.quotas import Places, Sharing
 from proxy.cluster.replication import Replication
 from proxy.cluster.settings import Settings
 from proxy.cluster.store import ReplicatedTables

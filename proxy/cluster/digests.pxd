@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.versions.record_codec cimport RecordCodec
-from proxy.cluster.stamps cimport Stamps
+from proxy.cluster.fingerprints cimport Stamps
 from proxy.shm.mixing cimport fnv1a, mix
 from proxy.shm.packed cimport get_u64, put_u64
 

@@ -32,8 +32,8 @@ from collections.abc import Mapping, Sequence
 
 import cython
 
+from proxy.cluster.fingerprints import Stamps
 from proxy.cluster.frames import Record
-from proxy.cluster.stamps import Stamps
 from proxy.shm.mixing import fnv1a, mix
 from proxy.versions.record_codec import RecordCodec
 

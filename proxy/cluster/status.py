@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.link import Link, LinkState
-from proxy.cluster.standing import standing
+from proxy.cluster.peer_status import standing
 
 Shape = dict[str, object]
 

@@ -14,9 +14,9 @@ from proxy.core.signing.signer import Signer
 from proxy.dialog.tracker import Tracker
 from proxy.limits.overload import OverloadRules, Shedder
 from proxy.registrar.binding import Faults
+from proxy.registrar.history_events import Witness
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.save import Registrar
-from proxy.registrar.witness import Witness
 from proxy.shm.flows import Flows
 from proxy.shm.history import Event
 from proxy.shm.location_table import LocationTable

@@ -19,7 +19,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.registry import HOOKS, Features
 from proxy.core.relay import Relay
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.hidden import Hidden
+from proxy.dialog.topology_hiding import Hidden
 from proxy.registrar.lookup import Target
 from proxy.registrar.save import RegisterResult
 from proxy.sip.address import Address

@@ -39,8 +39,8 @@ from proxy.limits.counters import (
 from proxy.sip import scanner
 from proxy.sip.address import Address, address_from
 from proxy.sip.message import Message, parse
+from proxy.sip.parse_error_response import refusal, refusal_address
 from proxy.sip.patching import reason_lines
-from proxy.sip.refusal import refusal, refusal_address
 from proxy.sip.scanner import classify
 from proxy.sip.stun import stun_binding_response
 from proxy.transaction.states import Found

@@ -14,7 +14,7 @@ from proxy.core.runner import Text
 from proxy.core.targets import ways_to
 from proxy.core.user import User
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.refusers import NO_PHONE
+from proxy.dialog.rejection_sources import NO_PHONE
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
 from proxy.sip.grammar import as_bytes, as_text

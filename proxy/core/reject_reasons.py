@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from proxy.core.branch import Branch
 from proxy.core.relay import Relay
-from proxy.dialog.refusers import (
+from proxy.dialog.rejection_sources import (
     FORBIDDEN_TARGET,
     GATEWAY,
     KINDS,

@@ -17,7 +17,7 @@ from proxy.sip.headers cimport Via, contact_uri
 from proxy.sip.message cimport Message
 from proxy.sip.patching cimport forwarded_request, top_via_fixed
 from proxy.sip.uri cimport Uri, parse_uri
-from proxy.sip.usual_request cimport sent_on
+from proxy.sip.fast_request cimport sent_on
 
 cdef int DEFAULT_MAX_FORWARDS
 cdef int DEFAULT_BREADTH

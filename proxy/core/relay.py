@@ -15,8 +15,8 @@ from proxy.core.privacy import IDENTITY, withholds_identity, without_identity
 from proxy.core.signing.flow_token import CALLEE, CALLER, contact_at, flow_token, reach_in
 from proxy.core.signing.name_token import CALLER_AT, NAMES, contact_by, names_in, names_token
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.hidden import Hidden
 from proxy.dialog.nat import caller_reached_at
+from proxy.dialog.topology_hiding import Hidden
 from proxy.errors import BadMessage
 from proxy.limits import bounds
 from proxy.registrar.lookup import Target
@@ -29,8 +29,8 @@ from proxy.sip.patching import forwarded_request, top_via_fixed
 from proxy.sip.uri import Uri, parse_uri
 
 if not cython.compiled:
+    from proxy.sip.fast_request_pure import sent_on
     from proxy.sip.grammar import holds
-    from proxy.sip.usual_request_pure import sent_on
 
 DEFAULT_MAX_FORWARDS = 70
 LITERALS = 65_536

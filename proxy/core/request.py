@@ -28,7 +28,7 @@ from proxy.core.reply import Reply, ReplyRewriter
 from proxy.core.route import is_shown, prepare_routes
 from proxy.core.runner import PolicyRunner
 from proxy.core.targets import target_within
-from proxy.dialog.refusers import FAULT, OVERLOAD, REQUEST
+from proxy.dialog.rejection_sources import FAULT, OVERLOAD, REQUEST
 from proxy.errors import BadMessage, BadUri, Dispatched, LocateError, Refused
 from proxy.limits import bounds
 from proxy.limits import counters as ids
@@ -51,7 +51,7 @@ from proxy.transaction.layer import Transaction
 
 if TYPE_CHECKING:
     from proxy.core.user import User
-    from proxy.sip.description import Description
+    from proxy.sip.sdp import Description
 
 NOTHING = b""
 TRYING = 0

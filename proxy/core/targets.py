@@ -14,7 +14,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.hooks import topology_of
 from proxy.core.next_hop.flows import find_again, is_reachable, reachable, reached_now
 from proxy.core.relay import Relay
-from proxy.dialog.joint import is_joint
+from proxy.dialog.bridge import is_joint
 from proxy.dialog.layout import CONTACT, FROM_URI, LEG_CONTACT, LEG_REACHED, REACHED, TO_URI
 from proxy.dialog.nat import is_inside
 from proxy.dialog.record import find_leg, key_of, leg_string, string

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from proxy.dialog.bridge import joint_in
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.joint import joint_in
 from proxy.dialog.record import find_leg
 from proxy.dialog.tracker import Tracker
 

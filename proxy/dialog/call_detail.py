@@ -7,10 +7,10 @@ from contextlib import suppress
 
 import orjson
 
+from proxy.dialog.bridge import Joint
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.ended_call import account_of
-from proxy.dialog.joint import Joint
-from proxy.dialog.refusers import CALLEES
+from proxy.dialog.rejection_sources import CALLEES
 from proxy.dialog.states import EndReason
 
 Detail = dict[str, object]

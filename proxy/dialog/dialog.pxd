@@ -3,7 +3,7 @@ cimport cython
 from proxy.dialog.record cimport (
     did_of, did_text, find_leg, key_of, leg_string, string, with_string,
 )
-from proxy.dialog.steps cimport (
+from proxy.dialog.transitions cimport (
     Callee, after_bye, after_provisional, after_success, answered_unheard, as_sent, close, is_fresh,
     moved, watch,
 )

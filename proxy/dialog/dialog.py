@@ -45,7 +45,8 @@ from proxy.dialog.record import (
     with_string,
 )
 from proxy.dialog.states import EVENTS, DialogEvent, DialogState, EndReason, flatten
-from proxy.dialog.steps import (
+from proxy.dialog.store import DialogStore, version_of
+from proxy.dialog.transitions import (
     Callee,
     after_bye,
     after_provisional,
@@ -57,7 +58,6 @@ from proxy.dialog.steps import (
     moved,
     watch,
 )
-from proxy.dialog.store import DialogStore, version_of
 from proxy.errors import ShmError, TableFull
 from proxy.limits.bounds import DIALOG_PROFILES, DIALOG_VARIABLES_BYTES, DIALOG_VARIABLES_LISTED
 from proxy.limits.counters import (

@@ -14,7 +14,7 @@ GATEWAY = b"gateway"  # the profile of the calls on each gateway: nobody has to 
 PARKED = b"parked"  # and that of who waits at a parking place
 UNDECLARED = (GATEWAY, PARKED)
 # Before the key of a gateway's profile: the calls that this node has brought there. Where nodes
-# divide the places on gateways, at most so many as its share (workers/clusterer/places.py), which
+# divide the places on gateways, at most so many as its share (workers/clusterer/gateway_quotas.py), which
 # is told as places that others have, of MOST_PLACES.
 PLACES = b"@"
 MOST_PLACES = 1 << 30

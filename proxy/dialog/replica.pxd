@@ -2,7 +2,7 @@ cimport cython
 
 from proxy.versions.record_codec cimport RecordCodec
 from proxy.dialog.record cimport did_of, end_all, find_leg, leg_string, with_leg
-from proxy.dialog.soundness cimport is_plausible_key, is_plausible_record
+from proxy.dialog.record_checks cimport is_plausible_key, is_plausible_record
 from proxy.shm.mixing cimport mix
 from proxy.shm.packed cimport (
     drafted, fixed, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,

@@ -70,7 +70,7 @@ from proxy.dialog.layout import (
     WRITTEN,
 )
 from proxy.dialog.record import did_of, end_all, find_leg, leg_string, with_leg
-from proxy.dialog.soundness import is_plausible_key, is_plausible_record
+from proxy.dialog.record_checks import is_plausible_key, is_plausible_record
 from proxy.dialog.states import DialogState
 from proxy.limits.bounds import DIALOG_LEGS
 from proxy.shm.mixing import mix

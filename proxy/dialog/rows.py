@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from proxy.dialog import layout as at
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
-from proxy.dialog.opensips_part import (
+from proxy.dialog.opensips_fields import (
     KEPT,
     OWN,
     SDPS,
@@ -27,7 +27,7 @@ from proxy.dialog.opensips_part import (
     split,
     typed,
 )
-from proxy.dialog.soundness import PAIR_OVERHEAD, is_plausible
+from proxy.dialog.record_checks import PAIR_OVERHEAD, is_plausible
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
 from proxy.limits import bounds

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.dialog.due import Intervals
+from proxy.dialog.deadlines import Intervals
 from proxy.dialog.layout import LETTERS
 
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from proxy.dialog.bridge import is_there
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.joint import is_there
 from proxy.shm.named_values import listed, pairs
 
 SIDES: Final = {b"caller": True, b"callee": False}

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import cython
 
-from proxy.dialog.due import ADOPTION_S, LATE_S
+from proxy.dialog.deadlines import ADOPTION_S, LATE_S
 from proxy.dialog.layout import (
     AT_DUE,
     AT_FLAGS,

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from functools import partial
 
+from proxy.dialog.bridge import plan_in
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.joint import plan_in
 from proxy.dialog.layout import AT_FLAGS, END_WANTED, JOINT
 from proxy.dialog.record import is_sound
 from proxy.dialog.replica import is_buried

@@ -4,7 +4,7 @@ from proxy.dialog.dialog cimport Dialog, make_dialog
 from proxy.dialog.record cimport begin, did_of, did_text, find_leg, is_sound, key_of
 from proxy.dialog.route_set cimport routes_to_caller, target_of
 from proxy.dialog.rules cimport DialogRules
-from proxy.dialog.steps cimport description_kept
+from proxy.dialog.transitions cimport description_kept
 from proxy.dialog.store cimport DialogStore, version_of
 from proxy.shm.mixing cimport fnv1a, mix
 from proxy.shm.opensips_hash cimport shared_did

@@ -33,9 +33,9 @@ from proxy.dialog.layout import (
 from proxy.dialog.record import begin, did_of, did_text, find_leg, is_sound, key_of
 from proxy.dialog.route_set import routes_to_caller, target_of
 from proxy.dialog.states import DialogState
-from proxy.dialog.steps import description_kept
 from proxy.dialog.store import DialogStore, version_of
-from proxy.dialog.untold import untold_call
+from proxy.dialog.transitions import description_kept
+from proxy.dialog.unreplicated import untold_call
 from proxy.errors import Dispatched
 from proxy.limits.bounds import DIALOG_URI_BYTES
 from proxy.limits.counters import DIALOGS_UNTRACKED, PROCESSED_DIALOGS

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from proxy.gateways.choice import LISTED
 from proxy.gateways.gateway import Gateway, GatewaySet
-from proxy.gateways.route_book import RouteBook
+from proxy.gateways.route_table import RouteBook
 
 BY_WEIGHT = "W"
 ALWAYS = -1

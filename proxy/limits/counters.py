@@ -467,7 +467,7 @@ SQL_TOTAL_QUERIES: Final = counter("sql:sql_total_queries")
 CDB_TOTAL_QUERIES: Final = counter("cdb:cdb_total_queries")
 """Questions to Redis."""
 
-# sipherd: requests outside a dialog that got a no, by who has said it (proxy/dialog/refusers.py)
+# sipherd: requests outside a dialog that got a no, by who has said it (proxy/dialog/rejection_sources.py)
 REFUSALS_PHONE: Final = counter("sipherd:refusals_phone")
 """Requests outside a call that were refused by a phone."""
 REFUSALS_GATEWAY: Final = counter("sipherd:refusals_gateway")

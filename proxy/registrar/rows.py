@@ -20,7 +20,7 @@ from proxy.registrar.binding import Binding
 from proxy.registrar.contact_id import contact_ids
 from proxy.registrar.domains import plain_domain
 from proxy.registrar.layout import BEHIND_NAT, FLAG_SHIFT, REMOVED
-from proxy.registrar.opensips_part import NAT, OWN_FLAGS
+from proxy.registrar.opensips_fields import NAT, OWN_FLAGS
 from proxy.shm.named_values import pairs
 from proxy.sip.socket_names import socket_name, socket_reach
 

@@ -6,7 +6,7 @@ from proxy.registrar.binding cimport Binding, Faults, decode, encode
 from proxy.registrar.commit cimport commit_record
 from proxy.registrar.domains cimport Domains
 from proxy.registrar.lookup cimport lookup, registered_from
-from proxy.registrar.plan cimport Plan, make_plan
+from proxy.registrar.binding_update cimport Plan, make_plan
 from proxy.shm.packed cimport get_u32
 from proxy.registrar.record cimport (
     binding_count, contact_lines, due_at, find_contact, highest_version, is_live,
@@ -15,7 +15,7 @@ from proxy.registrar.record cimport (
 from proxy.registrar.registration cimport Registration, read_registration, reg_id_of
 from proxy.registrar.rules cimport RegistrarRules
 from proxy.registrar.tombstones cimport buried, tombstones_of
-from proxy.registrar.usual_refresh cimport UsualRefresh
+from proxy.registrar.fast_refresh cimport UsualRefresh
 from proxy.sip.address cimport Address
 from proxy.sip.headers cimport ContactValue
 from proxy.sip.message cimport Message

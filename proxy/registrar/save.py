@@ -8,6 +8,7 @@ import cython
 
 from proxy.errors import BadMessage, LockTimeout, Refused, ShmError
 from proxy.registrar.binding import Binding, Faults, decode, encode
+from proxy.registrar.binding_update import make_plan
 from proxy.registrar.commit import commit_record
 from proxy.registrar.edit import Editor
 from proxy.registrar.layout import (
@@ -22,7 +23,6 @@ from proxy.registrar.layout import (
     USER_AGENT,
 )
 from proxy.registrar.lookup import Target, lookup, registered_from
-from proxy.registrar.plan import make_plan
 from proxy.registrar.record import (
     binding_count,
     contact_lines,
@@ -45,7 +45,7 @@ from proxy.sip.uri import Uri
 from proxy.versions.hlc import HybridClock
 
 if not cython.compiled:
-    from proxy.registrar.usual_refresh_pure import UsualRefresh
+    from proxy.registrar.fast_refresh_pure import UsualRefresh
     from proxy.shm.words import get_u32
 
 ATTEMPTS = 8  # commits lost in a row to other processes before the phone is told to come back

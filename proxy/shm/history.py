@@ -72,7 +72,7 @@ class Event(NamedTuple):
     other: bytes = b""  # who is called
     source: bytes = b""  # the address, with its port
     call_id: bytes = b""
-    refuser: bytes = b""  # in the words of proxy/dialog/refusers.py
+    refuser: bytes = b""  # in the words of proxy/dialog/rejection_sources.py
     phrase: bytes = b""  # of an answer, or a phone's User-Agent
     gateways: bytes = b""
     number: bytes = b""  # as it was sent

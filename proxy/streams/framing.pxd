@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.sip.grammar cimport Bytes, cut
-from proxy.streams.head cimport measured, message_size
+from proxy.streams.header_scan cimport measured, message_size
 
 cdef int MOST, STUN, _MISSING, _UNREADABLE, _TOO_LARGE
 cdef bytes END

@@ -12,7 +12,7 @@ import cython
 
 from proxy.errors import BadMessage
 from proxy.limits.bounds import DATAGRAM_BYTES
-from proxy.streams.head import MISSING, TOO_LARGE, UNREADABLE, measured, message_size
+from proxy.streams.header_scan import MISSING, TOO_LARGE, UNREADABLE, measured, message_size
 
 if not cython.compiled:
     from proxy.sip.grammar import cut

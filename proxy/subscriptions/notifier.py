@@ -19,7 +19,7 @@ from proxy.registrar.binding import Binding
 from proxy.registrar.expire import ExpiryHorizon
 from proxy.registrar.lookup import Target
 from proxy.subscriptions.documents import dialog_of, document, presence_document, presence_of
-from proxy.subscriptions.notice import Notice
+from proxy.subscriptions.notification import Notice
 from proxy.subscriptions.subscriptions import (
     ACCOUNT,
     DIALOG,

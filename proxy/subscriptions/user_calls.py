@@ -15,8 +15,8 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from proxy.dialog import layout as at
+from proxy.dialog.bridge import is_there
 from proxy.dialog.decoded import DialogRecord, Leg, decode
-from proxy.dialog.joint import is_there
 from proxy.dialog.record import is_sound, leg_string, string
 from proxy.dialog.states import DialogState
 from proxy.errors import BadMessage

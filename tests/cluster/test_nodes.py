@@ -19,7 +19,7 @@ def test_every_call_comes_to_its_end(how, perform):
 def test_lamps_are_right_at_the_node_that_takes_over(perform):
     """Nobody subscribes again, and calls have ended while no node was there."""
     words = ["--only", "node", "--phones", "60", "--rate", "5", "--pause", "2", "--bar", "30"]
-    done = perform("loadtests.reliability.lamp_faults", *words)
+    done = perform("loadtests.reliability.blf_faults", *words)
     assert done.returncode == 0, done.stdout + done.stderr
     report = json.loads(done.stdout)
     assert (report["lit"], report["wrong"], [*report["longest_s"]]) == (0, 0, ["node"])

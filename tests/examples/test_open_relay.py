@@ -10,7 +10,7 @@ import pytest
 
 from workers.policy_kit import PolicyKit
 from workers.settings.policy_script import load_policy
-from workers.settings.script_calls import ScriptCalls
+from workers.settings.script_analysis import ScriptCalls
 from workers.settings.script_open_relay import find_open_relays
 
 ROOT = Path(__file__).resolve().parents[2]

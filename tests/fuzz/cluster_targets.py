@@ -9,11 +9,11 @@ from proxy.cluster.cluster import Cluster
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.settings import Settings
 from proxy.dialog.call_detail import call_detail
+from proxy.dialog.deadlines import Intervals, end_due, next_due, pings_due
 from proxy.dialog.decoded import decode, encode
-from proxy.dialog.due import Intervals, end_due, next_due, pings_due
+from proxy.dialog.local_requests import request_within, way_to
 from proxy.dialog.replica import DialogCodec
 from proxy.dialog.states import EndReason
-from proxy.dialog.within import request_within, way_to
 from proxy.errors import BadFrame, BadMessage
 from proxy.features.uac.dialog_requests import plan_byes
 from proxy.registrar.binding import Binding

@@ -15,8 +15,8 @@ from proxy.sip import (
     digest_algorithms,
     headers,
     message,
+    parse_error_response,
     patching,
-    refusal,
     scanner,
     stun,
     uri,
@@ -60,7 +60,7 @@ def parse(data: bytes) -> None:
     else:
         return
     assert refused.status in (400, 414, 483, 505, 513)
-    refusal.refusal(data, refused, SOURCE)
+    parse_error_response.refusal(data, refused, SOURCE)
 
 
 def parse_uri(data: bytes) -> None:

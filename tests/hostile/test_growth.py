@@ -13,10 +13,10 @@ import pytest
 
 from proxy.errors import BadMessage
 from proxy.sip.address import Address
-from proxy.sip.description import read_description
 from proxy.sip.digest_client import parse as parse_challenge
 from proxy.sip.message import parse
-from proxy.sip.refusal import refusal
+from proxy.sip.parse_error_response import refusal
+from proxy.sip.sdp import read_description
 
 SMALL = 8_400  # too long for a header line, as the large one is
 TIMES = 7  # as large

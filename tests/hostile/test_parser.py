@@ -8,8 +8,8 @@ from proxy.errors import BadMessage
 from proxy.sip import header_ids as h
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
+from proxy.sip.parse_error_response import refusal
 from proxy.sip.patching import forwarded_request, response, top_via_fixed
-from proxy.sip.refusal import refusal
 from proxy.sip.scanner import call_id_hash, classify, find_call_id
 from proxy.sip.stun import stun_binding_response
 from proxy.sip.uri import aor_key, parse_uri

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 import zmq
 
-from proxy.cluster.standing import COMPLETE
+from proxy.cluster.peer_status import COMPLETE
 from tests.process.cluster_harness import (
     Pair,
     are_equal,

@@ -13,8 +13,8 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN, wait_until
 from loadtests.phones.phone import PATIENCE_S, Phone, talk
 from loadtests.phones.push_service import PushService
+from proxy.cluster.peer_status import COMPLETE
 from proxy.cluster.settings import Pace
-from proxy.cluster.standing import COMPLETE
 from tests.e2e.push_service import App
 from tests.e2e.stream_phone import StreamPhone
 from tests.process.cluster_harness import Make, Pair, both, knows

@@ -59,9 +59,9 @@ from functools import partial
 from pathlib import Path
 
 from proxy.constants import STREAM_LISTENERS, TCP
+from proxy.dialog.deadlines import may_be_removed
 from proxy.dialog.decoded import DialogRecord, Leg, decode
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.due import may_be_removed
 from proxy.dialog.layout import AT_DUE, AT_STATE
 from proxy.dialog.record import units_of
 from proxy.dialog.states import DialogState
@@ -79,7 +79,7 @@ from proxy.sip.message import Message
 from tests.scenarios import policies
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import Sent, World, address
-from workers.control.commands.tracked import want_end
+from workers.control.commands.dialog_base import want_end
 from workers.settings import storage as settings
 from workers.testing.fake_worker import WALL_MS
 

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from proxy.dialog import refusers
+from proxy.dialog import rejection_sources
 from proxy.errors import ShmError
 from proxy.shm.event_file import SMALLEST
 from proxy.shm.event_ring import PREFIX, EventRing, bucket_of, stem
@@ -249,10 +249,10 @@ def test_a_user_finds_what_was_done_under_another_name_of_his():
 
 
 def test_our_own_limits_are_failures():
-    for refuser in (refusers.LIMIT, refusers.PIPE):
+    for refuser in (rejection_sources.LIMIT, rejection_sources.PIPE):
         event = call(1, ALICE, BOB)._replace(code=486, refuser=refuser + b"x")
         assert event.thread == Thread.FAILURES
-        assert event._replace(refuser=refusers.PHONE).thread == Thread.NONE
+        assert event._replace(refuser=rejection_sources.PHONE).thread == Thread.NONE
 
 
 def test_what_is_known_is_not_added_again():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from proxy.cluster.allotment import Trunk
+from proxy.cluster.quota_leader import Trunk
 
 LIMITS = {b"north": 7, b"south": 2, b"west": 1}
 

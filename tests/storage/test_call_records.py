@@ -15,7 +15,7 @@ from loadtests.phones.phone import Phone
 from tests.storage.calling import POLICY, SETTINGS, Call
 from tests.storage.conftest import MakeNode, Rows, Sides, only_on
 from tests.unit.workers.conftest import without_rights
-from workers.storage.call_records import Place, unread
+from workers.storage.cdr_tables import Place, unread
 from workers.storage.setup import create
 
 TABLES = 'cdr_file = "{folder}/calls.jsonl"\ncdr_tables = true\n'

@@ -22,8 +22,8 @@ from loadtests.nodes.servers import wait_for
 from loadtests.reliability.outage import Run, server_on
 from proxy.storage import schema
 from workers.runtime.logs import Log
+from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import Database, TooSlow
-from workers.storage.reachable import Unavailable
 from workers.storage.setup import check, create
 from workers.storage.subscribers import add_user
 from workers.testing.fake_worker import KeptLog

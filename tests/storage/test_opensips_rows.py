@@ -14,14 +14,14 @@ from loadtests.databases.mariadb import MariaDb
 from loadtests.nodes.servers import wait_for
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import request
-from proxy.dialog.opensips_part import typed
+from proxy.dialog.opensips_fields import typed
 from proxy.registrar.rows import RowReader
 from proxy.shm.opensips_hash import opensips_hash
 from proxy.storage import schema
 from tests.storage.calling import SETTINGS
 from workers.settings.file import load
 from workers.storage.database import make_engine
-from workers.storage.opensips_habits import habits
+from workers.storage.opensips_differences import habits
 from workers.storage.query_handlers import domains, fields_of
 from workers.storage.setup import check, create, upgrade
 

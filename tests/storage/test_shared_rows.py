@@ -13,8 +13,8 @@ from loadtests.databases.database_proxy import DatabaseProxy, running
 from loadtests.nodes.servers import wait_for
 from tests.unit.storage.sharing import LOG, Node
 from tests.unit.storage.test_shared_rows import network_on, rows_in
+from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import Database
-from workers.storage.reachable import Unavailable
 
 
 def test_who_may_not_note_removals_goes_on_without(mariadb, tmp_path):

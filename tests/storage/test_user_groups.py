@@ -6,7 +6,7 @@ from sqlalchemy import text
 
 from tests.unit.storage.sharing import LOG
 from workers.storage.database import Database
-from workers.storage.user_groups import _BEYOND, _PAGE, PAGE
+from workers.storage.subscriber_preload import _BEYOND, _PAGE, PAGE
 
 
 def test_users_are_read_in_the_order_of_their_rows(url, engine):

@@ -19,7 +19,7 @@ from proxy.dialog.states import DialogState, EndReason
 from proxy.limits import counters, measures
 from proxy.shm import gateway_table
 from proxy.shm.history import EventKind
-from proxy.storage.kinds import Kind, Part, Status, StorageQuery, encode_part, encode_question
+from proxy.storage.queries import Kind, Part, Status, StorageQuery, encode_part, encode_question
 from tests.unit.cluster.test_frames import MESSAGES
 from workers.runtime.internal_messages import InternalMessage
 

@@ -163,7 +163,7 @@ def check(config: Path) -> None:
     """Check a configuration and its policy. Each mistake is a sentence, and exit status 1."""
     settings = _load(config)
     from workers.settings.policy_script import compile_script, run_script
-    from workers.settings.script_slips import remarks_on, slips_of
+    from workers.settings.script_lint import remarks_on, slips_of
 
     file = settings.routing.script
     code = compile_script(file)
@@ -178,7 +178,7 @@ def check(config: Path) -> None:
         for sentence in Certificates(settings.tls).remarks(time.time()):
             print(f"{config}: {sentence}.")
     from workers.settings.cluster_rules import remarks
-    from workers.settings.readers import hidden_from_server, missing_music
+    from workers.settings.file_access import hidden_from_server, missing_music
     from workers.supervisor.sockets import is_here
 
     found = [*remarks(settings), *remarks_on(script, file, settings), *missing_music(settings)]
@@ -297,7 +297,7 @@ def db_check(config: Path) -> None:
     """
     from workers.storage import setup
     from workers.storage.gateway_tables import faulty_rows
-    from workers.storage.opensips_habits import habits
+    from workers.storage.opensips_differences import habits
 
     if _each_database(config, setup.check):
         raise SystemExit(1)

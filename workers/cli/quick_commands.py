@@ -84,7 +84,7 @@ def health(config: Path, watch: bool = False) -> int:
 
 def pid(config: Path) -> int:
     """Print the process number of the supervisor, to send signals to."""
-    from workers.tables.folder import owner_of
+    from workers.tables.runtime_dir import owner_of
 
     folder = runtime_dir(config)
     owner = owner_of(folder)

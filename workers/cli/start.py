@@ -104,7 +104,7 @@ def _supervise(resources: Resources, children: Children) -> int:
 
 def _try(config: Config, specs: list[ChildSpec], state: UpgradeState) -> int:
     """Do everything that taking over takes, but for doing it."""
-    from workers.settings.script_slips import refuse_forgotten  # for a trial alone
+    from workers.settings.script_lint import refuse_forgotten  # for a trial alone
 
     folder = config.node.runtime_dir / ".trial"  # for files that the running version has not
     shutil.rmtree(folder, ignore_errors=True)  # of a trial that was killed

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.storage.kinds import (
+from proxy.storage.queries import (
     Fields,
     Kind,
     Status,

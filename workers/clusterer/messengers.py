@@ -10,7 +10,7 @@ from proxy.cluster.frames import Frame
 from proxy.cluster.link import Link
 from proxy.cluster.messages import FrameKind
 from proxy.limits.counters import EVENTS_LOST
-from proxy.storage.kinds import Kind, StorageQuery, encode_question
+from proxy.storage.queries import Kind, StorageQuery, encode_question
 from workers.clusterer.nodes import ways
 from workers.clusterer.topology import Topology
 from workers.runtime.internal_messages import CLUSTERER, InternalMessage

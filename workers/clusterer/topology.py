@@ -8,13 +8,13 @@ from dataclasses import replace
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.settings import secret_mark
 from proxy.versions.hlc import HybridClock
+from workers.clusterer.anycast_relay import StrayMessenger
 from workers.clusterer.bus import Bus
+from workers.clusterer.gateway_quotas import GatewayPlaces
 from workers.clusterer.nodes import ClusterNode, silence_ms
-from workers.clusterer.places import GatewayPlaces
 from workers.clusterer.replicated import open_store
 from workers.clusterer.saved_state import SavedState
 from workers.clusterer.store import TableStore
-from workers.clusterer.strays import StrayMessenger
 from workers.runtime.child import Child
 from workers.settings.cluster import MemberSettings
 from workers.settings.cluster_rules import cluster_settings, dividing_places

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from proxy.errors import ExitStatus, SipherdError
-from workers.tables.folder import CONTROL_SOCKET, is_in_use
+from workers.tables.runtime_dir import CONTROL_SOCKET, is_in_use
 
 TIMEOUT_S: Final = 60.0
 LOOK_S: Final = 0.5  # between two looks at whether a server that gives no answer lives

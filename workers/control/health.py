@@ -19,7 +19,7 @@ from proxy.shm.page import Page
 from proxy.shm.process_table import ProcessRow, ProcessTable
 from proxy.shm.worker_table import PLACES, WorkerCommand, WorkerPhase, WorkerTable
 from workers.system.clocks import monotonic_ms, wall_ms
-from workers.tables.folder import is_in_use
+from workers.tables.runtime_dir import is_in_use
 
 if TYPE_CHECKING:
     from workers.tables.shared_files import Tables

@@ -33,7 +33,7 @@ from workers.control.http_endpoint import (
     path_of,
 )
 from workers.control.markup import STYLE
-from workers.control.page import Page, press
+from workers.control.status_page import Page, press
 from workers.runtime.child import Child
 from workers.settings.value_types import Endpoint
 

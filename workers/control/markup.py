@@ -9,9 +9,9 @@ from typing import Final
 from urllib.parse import urlencode
 
 from proxy.shm.event_ring import without_port
-from proxy.tracing.kept_messages import KeptMessage
+from proxy.tracing.message_store import KeptMessage
 from workers.control.commands.command import text
-from workers.control.sentences import Words
+from workers.control.event_text import Words
 from workers.runtime.day_samples import DAY_S, STEP_S, Sample
 
 STYLE: Final = """

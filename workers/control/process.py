@@ -24,7 +24,7 @@ from workers.control.connections import Connections, Stream, TooLong
 from workers.control.forks import Answer, Forks
 from workers.runtime.child import Child
 from workers.system.wakeups import Bell
-from workers.tables.folder import CONTROL_SOCKET
+from workers.tables.runtime_dir import CONTROL_SOCKET
 
 if TYPE_CHECKING:
     from workers.control.http_endpoint import HttpEndpoint

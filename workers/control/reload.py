@@ -13,7 +13,7 @@ from proxy.shm.arena import Arena
 from proxy.shm.page import Page
 from workers.control.client import NoAnswer, NotAllowed, NotRunning
 from workers.runtime.reload_outcome import RELOADS, ReloadOutcome
-from workers.tables.folder import is_in_use, owner_of
+from workers.tables.runtime_dir import is_in_use, owner_of
 
 PATIENCE_S: Final = 60.0  # a trial may take 30, and new workers 10 more
 LOOK_S: Final = 0.02

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from workers.control.health import is_frozen, is_stopping
-from workers.tables.folder import is_in_use, owner_of
+from workers.tables.runtime_dir import is_in_use, owner_of
 
 PATIENCE_S: Final = 15.0  # a little less than Pacemaker's
 LOOK_S: Final = 0.01

@@ -6,7 +6,6 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from workers.convert.choices import remark_on
 from workers.convert.code import (
     ATOM,
     BOOL,
@@ -29,12 +28,13 @@ from workers.convert.code import (
     quoted,
     split,
 )
+from workers.convert.gateway_selection import remark_on
 from workers.convert.grammar import Assign, Binary, Call, Variable, has_call, text_of
 from workers.convert.layout import Fork, Line, Node, Nodes
+from workers.convert.mappings import CALLS, COMFORT
 from workers.convert.scope import KAMAILIO, MISSED, Scope
 from workers.convert.unset import may_be_unset
 from workers.convert.variables import IN_DIALOG, OF_URI, OWN, Named, may_miss, name_in, parts
-from workers.convert.words import CALLS, COMFORT
 
 
 def assign(scope: Scope, statement: Assign) -> None:

@@ -7,12 +7,12 @@ from typing import Final
 
 from workers.convert.arguments import argument
 from workers.convert.code import BOOL, COMPARED, INT, NEGATED, TRUE, Code, both, either, quoted
+from workers.convert.flow_state import Fact, Key, Path
 from workers.convert.grammar import Call, text_of
 from workers.convert.layout import Fork, Leave, Line, Nodes, leaves, lines_in, neat
+from workers.convert.mappings import CALLS
 from workers.convert.matching import method_in
-from workers.convert.path import Fact, Key, Path
 from workers.convert.scope import ANSWERED, REPLY, REQUEST, Known, Scope
-from workers.convert.words import CALLS
 
 ANCHOR: Final = "request.anchor_media()"
 NEW_CALL: Final = ("INVITE", False)

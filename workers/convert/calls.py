@@ -45,6 +45,8 @@ from workers.convert.code import (
     quoted,
     raw,
 )
+from workers.convert.external_lookups import in_group, query, user_exists, web
+from workers.convert.flow_state import Path, methods_asked
 from workers.convert.grammar import Binary, Call, Literal, Variable, text_of
 from workers.convert.identity import (
     alias,
@@ -57,10 +59,9 @@ from workers.convert.identity import (
 )
 from workers.convert.layout import Fork, Leave, Line, Node, flat
 from workers.convert.log_lines import log_line
+from workers.convert.mappings import CALLED, CALLS, COMFORT, RECORDS, SAFETY, is_coming
 from workers.convert.matching import matched, method_in
 from workers.convert.passwords import own_password
-from workers.convert.path import Path, methods_asked
-from workers.convert.questions import in_group, query, user_exists, web
 from workers.convert.relays import (
     SAVED,
     append_branch,
@@ -108,7 +109,6 @@ from workers.convert.variables import (
     read,
     text_with_variables,
 )
-from workers.convert.words import CALLED, CALLS, COMFORT, RECORDS, SAFETY, is_coming
 
 Handler = Callable[[Scope, Call], Code]
 STANDS_BETWEEN: Final = "request.stand_between()"

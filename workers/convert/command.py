@@ -8,8 +8,8 @@ from typing import Final
 
 from proxy.errors import SipherdError
 from workers.convert.conversion import Made, convert
+from workers.convert.generated_tests import tests_of
 from workers.convert.reading import read
-from workers.convert.rehearsal import tests_of
 from workers.convert.report import DECIDE
 
 FOLDER: Final = Path("converted")

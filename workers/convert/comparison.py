@@ -18,7 +18,7 @@ from proxy.errors import SipherdError
 from workers.convert.conversion import Made, convert
 from workers.convert.preprocessor import Preprocessor
 from workers.convert.reading import Line
-from workers.convert.scenes import PASSWORD, PORT
+from workers.convert.scenarios import PASSWORD, PORT
 from workers.convert.settings import toml_of
 
 PROGRAMS: Final = {

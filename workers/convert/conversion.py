@@ -7,17 +7,17 @@ from typing import Final, NamedTuple
 
 from workers.convert.grammar import Script
 from workers.convert.idioms import left_behind
+from workers.convert.mappings import COSTS, RECORDS, words
 from workers.convert.passes import translated
 from workers.convert.policy import Policy
 from workers.convert.preprocessor import Preprocessor, left_out
 from workers.convert.reading import Line
 from workers.convert.report import CARRIED, DECIDE, IDLE, Account, Entry, Told, sum_of, written
+from workers.convert.required_settings import complete, with_listeners
 from workers.convert.scope import FROM_LIST
 from workers.convert.settings import Settings
 from workers.convert.timers import functions, timed
 from workers.convert.tokens import Source
-from workers.convert.wanted import complete, with_listeners
-from workers.convert.words import COSTS, RECORDS, words
 
 
 class Made(NamedTuple):

@@ -35,6 +35,7 @@ from workers.convert.code import (
     opposite,
     quoted,
 )
+from workers.convert.flow_state import methods_asked
 from workers.convert.grammar import (
     Binary,
     Call,
@@ -44,8 +45,8 @@ from workers.convert.grammar import (
     Variable,
     text_of,
 )
+from workers.convert.mappings import SAFETY
 from workers.convert.matching import matched, method_in
-from workers.convert.path import methods_asked
 from workers.convert.scope import KAMAILIO, REPLY, Entangled, Scope
 from workers.convert.tokens import ADDRESS, NUMBER, number_in, unquoted
 from workers.convert.tokens import TEXT as QUOTED
@@ -66,7 +67,6 @@ from workers.convert.variables import (
     read,
     shows_nothing,
 )
-from workers.convert.words import SAFETY
 
 _COMPARES: Final = frozenset(["==", "!=", "=~", "!~", "<", ">", "<=", ">=", "ieq", "ine"])
 ON_ITS_OWN: Final = "move it into a separate condition"

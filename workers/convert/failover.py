@@ -22,10 +22,10 @@ from workers.convert.grammar import (
     parts_of,
     text_of,
 )
+from workers.convert.mappings import words
 from workers.convert.scope import Scope
 from workers.convert.switches import as_conditions
 from workers.convert.variables import posix
-from workers.convert.words import words
 
 TRY_NEXT: Final = {408, 500, 502, 503, 504}  # what relay_to() does unless told otherwise
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
+from workers.convert.mappings import words
 from workers.convert.tokens import (
     ADDRESS,
     END,
@@ -20,7 +21,6 @@ from workers.convert.tokens import (
     Token,
     Unreadable,
 )
-from workers.convert.words import words
 
 BLOCKS: Final = frozenset(
     words(

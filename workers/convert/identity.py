@@ -20,9 +20,9 @@ from workers.convert.code import (
     as_text_argument,
 )
 from workers.convert.grammar import Call, text_of
+from workers.convert.mappings import CALLS, SAFETY
 from workers.convert.scope import REPLY, REQUEST, Scope
 from workers.convert.variables import is_for_us, text_with_variables
-from workers.convert.words import CALLS, SAFETY
 
 
 def authorize(scope: Scope, call: Call) -> Code:

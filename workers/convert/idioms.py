@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from workers.convert.calls import says_nat
-from workers.convert.choices import RESULTS
+from workers.convert.gateway_selection import RESULTS
 from workers.convert.grammar import (
     Action,
     Assign,
@@ -23,8 +23,8 @@ from workers.convert.grammar import (
     parts_of,
     text_of,
 )
+from workers.convert.mappings import CALLED, words
 from workers.convert.scope import CHOICES, OUTSIDE
-from workers.convert.words import CALLED, words
 
 
 def is_never_asked(name: str) -> bool:

@@ -17,12 +17,12 @@ from workers.convert.code import (
     raw,
 )
 from workers.convert.failover import statuses_of
+from workers.convert.flow_state import METHODS
 from workers.convert.grammar import Expression, Literal
-from workers.convert.path import METHODS
+from workers.convert.mappings import CALLS
 from workers.convert.scope import REPLY, Scope
 from workers.convert.tokens import unquoted
 from workers.convert.variables import posix
-from workers.convert.words import CALLS
 
 
 def method_in(scope: Scope, asked: set[str]) -> Code:

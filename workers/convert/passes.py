@@ -8,9 +8,9 @@ from dataclasses import replace
 from typing import Final
 
 from workers.convert.code import INT
+from workers.convert.flow_state import Path, done_in
 from workers.convert.grammar import Block
 from workers.convert.passwords import PLAIN, SPEC
-from workers.convert.path import Path, done_in
 from workers.convert.reading import Line
 from workers.convert.report import DECIDE, Account
 from workers.convert.scope import (

@@ -11,10 +11,10 @@ from workers.convert.code import Code, quoted
 from workers.convert.grammar import Call, Literal, text_of
 from workers.convert.identity import SUBSCRIBERS, asked
 from workers.convert.layout import COLUMNS, Fork, Line, Nodes, flat
+from workers.convert.mappings import SAFETY
 from workers.convert.scope import Scope
 from workers.convert.tokens import TEXT
 from workers.convert.variables import text_with_variables
-from workers.convert.words import SAFETY
 
 ELSEWHERE: Final = "external password source: write find_password(server, name, realm)"
 SETTLED: Final = 2  # passes after which it is known where passwords come from

@@ -30,6 +30,7 @@ from workers.convert.code import (
 from workers.convert.failover import BALANCED, next_after
 from workers.convert.grammar import Call, text_of
 from workers.convert.layout import Fork
+from workers.convert.mappings import CALLS, COMFORT, SAFETY
 from workers.convert.matching import status_in
 from workers.convert.scope import (
     BY_PRIORITY,
@@ -48,7 +49,6 @@ from workers.convert.scope import (
     Scope,
 )
 from workers.convert.variables import text_with_variables, uri_now
-from workers.convert.words import CALLS, COMFORT, SAFETY
 
 
 def lookup(scope: Scope, call: Call) -> Code:

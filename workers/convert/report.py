@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from itertools import groupby
 from typing import Final, NamedTuple
 
+from workers.convert.mappings import CALLS, COSTS
 from workers.convert.reading import Line
-from workers.convert.words import CALLS, COSTS
 
 CARRIED, IDLE, DECIDE = "carried over", "nothing to do", "to decide"
 

@@ -29,6 +29,7 @@ from workers.convert.code import (
     quoted,
     split,
 )
+from workers.convert.flow_state import Path, assumed, beginning
 from workers.convert.grammar import (
     Assign,
     Block,
@@ -40,11 +41,10 @@ from workers.convert.grammar import (
     text_of,
 )
 from workers.convert.layout import Fork, Line, Nodes, before_return
-from workers.convert.path import Path, assumed, beginning
+from workers.convert.mappings import CALLS, words
 from workers.convert.report import DECIDE, Account, Entry
 from workers.convert.tokens import TEXT as QUOTED
 from workers.convert.tokens import unquoted
-from workers.convert.words import CALLS, words
 
 REQUEST, REPLY, FAILURE = "request", "reply", "failure"
 # Notes among the constants: what the whole script says somewhere.

@@ -14,10 +14,10 @@ from urllib.parse import urlsplit
 
 from workers.convert.code import literal
 from workers.convert.grammar import Setting
+from workers.convert.mappings import CALLS, COMFORT, RECORDS, SAFETY, SET, Word, words
 from workers.convert.reading import Line, read
 from workers.convert.report import CARRIED, DECIDE, IDLE, Account
 from workers.convert.scope import DIALOG_FLAG
-from workers.convert.words import CALLS, COMFORT, RECORDS, SAFETY, SET, Word, words
 from workers.settings.database_url import LOGIN
 from workers.settings.gateways import checked_uri
 from workers.settings.sections import Config

@@ -23,9 +23,9 @@ from workers.convert.code import (
     quoted,
 )
 from workers.convert.grammar import Call, text_of
+from workers.convert.mappings import CALLS, words
 from workers.convert.scope import Scope
 from workers.convert.variables import text_with_variables
-from workers.convert.words import CALLS, words
 
 # These hold whom nobody wants to hear: [flood] drops what they send before the policy sees it.
 BANS = frozenset(words("ipban dlgban banned"))

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from proxy.errors import BadMessage
 from proxy.sip.message import parse
-from workers.convert.scenes import EVE, NAMES, PORT, Datagram, Phones, Told, scenes
+from workers.convert.scenarios import EVE, NAMES, PORT, Datagram, Phones, Told, scenes
 
 QUIET_S: Final = 0.35  # nothing more comes after this
 LONGEST_S: Final = 3.0

@@ -8,13 +8,13 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from workers.convert.grammar import Block, Setting
+from workers.convert.mappings import words
 from workers.convert.passes import translated
 from workers.convert.policy import Policy
 from workers.convert.reading import Line
 from workers.convert.report import CARRIED, DECIDE, Account
 from workers.convert.scope import TAKEN
 from workers.convert.translator import Translator
-from workers.convert.words import words
 
 
 class Timed(NamedTuple):

@@ -8,15 +8,6 @@ from typing import Final, NamedTuple
 
 from workers.convert.assignments import as_result, assign
 from workers.convert.called_routes import ANCHOR, call_route
-from workers.convert.choices import (
-    ANSWERS_503,
-    GOES_ON,
-    Choice,
-    remark_on,
-    remark_on_order,
-    with_choices,
-    with_fallback,
-)
 from workers.convert.code import (
     ADDED,
     ANY,
@@ -32,6 +23,16 @@ from workers.convert.code import (
     opposite,
 )
 from workers.convert.expressions import ON_ITS_OWN, condition, value_of
+from workers.convert.flow_state import Path, beginning
+from workers.convert.gateway_selection import (
+    ANSWERS_503,
+    GOES_ON,
+    Choice,
+    remark_on,
+    remark_on_order,
+    with_choices,
+    with_fallback,
+)
 from workers.convert.grammar import (
     Action,
     Assign,
@@ -83,7 +84,7 @@ from workers.convert.layout import (
     only_logs,
     without_idle_end,
 )
-from workers.convert.path import Path, beginning
+from workers.convert.mappings import CALLED, CALLS, COMFORT, SAFETY
 from workers.convert.relays import RESOURCE, has_tried_all
 from workers.convert.report import CARRIED, DECIDE, IDLE, Entry
 from workers.convert.scope import (
@@ -106,7 +107,6 @@ from workers.convert.switches import as_conditions
 from workers.convert.tokens import NUMBER
 from workers.convert.unset import constant_in
 from workers.convert.variables import OWN, name_in, parts
-from workers.convert.words import CALLED, CALLS, COMFORT, SAFETY
 
 HANDLED: Final = {
     "route": REQUEST,

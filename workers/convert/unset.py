@@ -21,11 +21,11 @@ from workers.convert.code import (
     both,
 )
 from workers.convert.grammar import Binary, Expression, Literal, Unary, Variable, text_of
+from workers.convert.mappings import CALLS, COMFORT, READ
 from workers.convert.scope import KAMAILIO, Scope
 from workers.convert.tokens import NUMBER, number_in, unquoted
 from workers.convert.tokens import TEXT as QUOTED
 from workers.convert.variables import OWN, may_miss, name_in, parts, posix, untransformed
-from workers.convert.words import CALLS, COMFORT, READ
 
 _HEADER: Final = re.compile(r'header\((request|reply), ("[^"]*")\)')
 _ONE_HEADER: Final = re.compile(r'\((\w+\.message\.named\("[^"]*"\)\[[\d:-]+\]) or \[b""\]\)\[0\]')

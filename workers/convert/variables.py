@@ -24,6 +24,7 @@ from workers.convert.code import (
     quoted,
     raw,
 )
+from workers.convert.mappings import CALLS, COMFORT, READ
 from workers.convert.scope import (
     CHANGES_URI,
     KAMAILIO,
@@ -34,7 +35,6 @@ from workers.convert.scope import (
     Scope,
 )
 from workers.convert.tokens import _balanced, _end_of_variable
-from workers.convert.words import CALLS, COMFORT, READ
 
 OWN: Final = frozenset(["var", "avp", "xavp", "xavu", "xavi", "avpx", "uac_req"])
 IN_DIALOG: Final = frozenset(["dlg_var", "dlg_val", "dlg_ctx"])

@@ -22,7 +22,7 @@ from proxy.limits.counters import (
 )
 from proxy.shm.outbox import Outbox, Waiting
 from workers.settings.webhook import key_of
-from workers.tables.folder import WEBHOOK
+from workers.tables.runtime_dir import WEBHOOK
 
 if TYPE_CHECKING:
     from aiohttp import ClientSession

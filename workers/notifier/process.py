@@ -18,7 +18,7 @@ from proxy.shm.changes import OVERRUN, READ, WAITING
 from proxy.shm.in_parts import in_parts
 from proxy.shm.named_values import listed
 from proxy.shm.table_ids import DIALOGS, LOCATION, READER_NOTIFIER, SUBSCRIPTIONS
-from proxy.subscriptions.notice import Notice
+from proxy.subscriptions.notification import Notice
 from proxy.subscriptions.notifier import Notifier
 from proxy.subscriptions.subscriptions import watched_in
 from proxy.subscriptions.user_calls import UserCalls

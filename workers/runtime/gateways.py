@@ -20,7 +20,7 @@ from proxy.cluster.destinations import WANTED, Destinations, Fact
 from proxy.errors import ShmError, TableFull
 from proxy.gateways.choice import ORDERS
 from proxy.gateways.gateway import ACCOUNT, Gateway, GatewayEntry, GatewaySet
-from proxy.gateways.route_book import RouteBook
+from proxy.gateways.route_table import RouteBook
 from proxy.gateways.routes import Carrier, Router, Rule
 from proxy.shm.arena import Arena
 from proxy.shm.gateway_table import DISABLED, GatewayTable

@@ -29,7 +29,7 @@ class InternalMessage(enum.IntEnum):
 
     HTTP_ANSWER = 8  # to a look-up of a policy (proxy/features/lookups/http_lookup.py)
     DURABLE = 1  # the database has what was committed up to ring.done(READER_STORAGE)
-    ANSWER = 2  # a part of what the storage process was asked for (proxy/storage/kinds.py)
+    ANSWER = 2  # a part of what the storage process was asked for (proxy/storage/queries.py)
     CREDENTIALS = 3  # what the database has said: a state and the key of the question
     RELOAD_LIST = 4  # read a list of the database anew: its number
     ORDER = 6  # of an operator to the clusterer: JSON

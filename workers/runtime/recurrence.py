@@ -22,7 +22,7 @@ from dateutil.relativedelta import MO, SU, relativedelta
 from dateutil.rrule import DAILY, MONTHLY, WEEKLY, YEARLY, rrule, weekday
 from dateutil.tz import tzlocal
 
-from proxy.gateways.route_book import RouteBook
+from proxy.gateways.route_table import RouteBook
 
 Holds = Callable[[datetime], bool]
 

@@ -17,7 +17,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.pending import Pending
 from proxy.limits.bounds import PENDINGS
 from proxy.shm.table_ids import LOCATION, READER_STORAGE
-from proxy.storage.kinds import Fields, Status, StorageQuery, decode_part, encode_question
+from proxy.storage.queries import Fields, Status, StorageQuery, decode_part, encode_question
 from proxy.transaction.timers import Timed
 from workers.runtime.child import Child
 from workers.runtime.internal_messages import InternalMessage

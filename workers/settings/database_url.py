@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import SplitResult, parse_qsl, unquote, urlencode, urlsplit
 
-from proxy.storage.products import Product, product_of
+from proxy.storage.backends import Product, product_of
 from workers.settings.extras import missing
 from workers.settings.text_files import read_text
 

@@ -16,7 +16,7 @@ from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
 from proxy.errors import ConfigError
-from workers.settings.mistakes import mistakes_in
+from workers.settings.cross_checks import mistakes_in
 from workers.settings.sections import Config
 from workers.settings.toml_file import RUNTIME_DIR, data_of, text_of
 from workers.settings.toml_lines import find_lines, line_of

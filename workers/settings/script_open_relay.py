@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from proxy.routing.request import Request
-from workers.settings.script_calls import ScriptCalls
+from workers.settings.script_analysis import ScriptCalls
 from workers.settings.script_types import Function
 
 _UNKNOWN: Final = object()

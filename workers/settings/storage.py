@@ -4,6 +4,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, StrictBool, StrictStr, model_validator
 
+from proxy.storage.backends import product_of
 from proxy.storage.modes import (
     FULL_SHARING,
     MIRRORED,
@@ -14,7 +15,6 @@ from proxy.storage.modes import (
     Mode,
     Policy,
 )
-from proxy.storage.products import product_of
 from workers.settings.declaration import LIVE, Takes
 from workers.settings.value_types import (
     Bytes,

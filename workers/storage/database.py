@@ -18,8 +18,8 @@ from proxy.limits.counters import SQL_SLOW_QUERIES, SQL_TOTAL_QUERIES
 from proxy.limits.measures import SLOW_US
 from proxy.shm.process_table import Counters
 from workers.runtime.logs import Log
+from workers.storage.circuit_breaker import Reachable, Unavailable
 from workers.storage.database_errors import Fault, fault_of, keep_state, sentence
-from workers.storage.reachable import Reachable, Unavailable
 from workers.storage.row_writer import kind_of
 
 CONNECT_S: Final = 2

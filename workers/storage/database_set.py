@@ -13,17 +13,17 @@ from sqlalchemy.sql.expression import Executable
 
 from proxy.shm.change_reader import Change
 from proxy.shm.table_ids import DIALOGS, LOCATION
+from proxy.storage.backends import product_of
 from proxy.storage.modes import MIRRORED
-from proxy.storage.products import product_of
 from workers.runtime.child import Child
+from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import Database
 from workers.storage.dialog_mirror import DialogMirror
-from workers.storage.followed_table import FollowedTable
+from workers.storage.key_value_mirror import SharedGroup, SharedRecords
 from workers.storage.location_mirror import LocationMirror
 from workers.storage.mirror import version_at
-from workers.storage.reachable import Unavailable
+from workers.storage.mirrored_table import FollowedTable
 from workers.storage.record_store import kind_of_store
-from workers.storage.shared_records import SharedGroup, SharedRecords
 from workers.storage.store_group import FollowedStore, StoreGroup
 
 UNDER_WAY_S: Final = 60  # a change has its version before it is in the table, and noted

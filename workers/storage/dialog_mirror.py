@@ -6,8 +6,8 @@ import time
 from contextlib import suppress
 from typing import Final
 
+from proxy.dialog.deadlines import next_due, presume_ack
 from proxy.dialog.decoded import DialogRecord, decode, encode
-from proxy.dialog.due import next_due, presume_ack
 from proxy.dialog.layout import AT_STATE
 from proxy.dialog.profiles import Profiles
 from proxy.dialog.record import did_of, is_sound, units_of
@@ -23,9 +23,9 @@ from proxy.shm.table_ids import DIALOGS
 from proxy.storage import statements
 from proxy.versions.hlc import HybridClock
 from workers.runtime.child import Child
+from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import BadSchema, Database
 from workers.storage.mirror import Mirror, version_at
-from workers.storage.reachable import Unavailable
 from workers.tables.dialogs import intervals_of, join_profiles
 
 PAGE: Final = 1_000  # rows may be large

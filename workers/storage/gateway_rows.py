@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from proxy.gateways.gateway import ASKED_ALWAYS, ASKED_NEVER, ASKED_WHILE_DOWN, GatewayEntry
-from proxy.gateways.route_book import LONGEST
+from proxy.gateways.route_table import LONGEST
 from proxy.gateways.routes import ALWAYS, Carrier, Listed, Rule
 from proxy.limits.bounds import GATEWAY_NAME_BYTES, GATEWAYS
 from proxy.registrar.domains import plain_domain

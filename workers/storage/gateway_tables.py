@@ -21,18 +21,18 @@ from proxy.features.auth.address_groups import entry_of
 from proxy.features.policy_tools.dialplan import COLUMNS as DIALPLAN
 from proxy.features.policy_tools.dialplan import rule_of
 from proxy.gateways.gateway import GatewayEntry
-from proxy.gateways.route_book import RouteBook
+from proxy.gateways.route_table import RouteBook
 from proxy.gateways.routes import Carrier
 from proxy.shm.arena import Arena
-from proxy.storage.kinds import StorageQuery
+from proxy.storage.queries import StorageQuery
 from workers.runtime.child import Child, Commit
 from workers.runtime.gateways import ROUTING, book_file
 from workers.runtime.media_relays import PUBLISHED
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
+from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import BadStatement, Database
 from workers.storage.gateway_rows import Listeners, Reader, Row, RowMistake, words
-from workers.storage.reachable import Unavailable
 from workers.storage.setup import with_database
 
 ADDRESS: Final = ("grp", "ip", "mask", "port", "proto", "pattern", "context_info")

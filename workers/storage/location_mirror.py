@@ -16,7 +16,7 @@ from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.commit import commit_bindings, commit_record
 from proxy.registrar.contact_id import former_id
 from proxy.registrar.layout import REMOVED
-from proxy.registrar.opensips_part import KeptParts
+from proxy.registrar.opensips_fields import KeptParts
 from proxy.registrar.record import binding_count
 from proxy.registrar.replica import BindingsCodec
 from proxy.registrar.row_differences import (
@@ -41,7 +41,7 @@ from proxy.registrar.rows import (
 from proxy.registrar.tombstones import name_of, stands_for_all
 from proxy.shm.table_ids import LOCATION
 from proxy.storage import schema, statements
-from proxy.storage.refusals import mark_of
+from proxy.storage.rejected_writes import mark_of
 from workers.runtime.child import Child
 from workers.storage.database import BadSchema, BadStatement, Database
 from workers.storage.database_clock import DatabaseClock

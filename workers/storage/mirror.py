@@ -19,11 +19,11 @@ from proxy.registrar.rows import Row
 from proxy.shm.table import Table
 from proxy.storage.statements import Versioned, delete_known, page
 from workers.runtime.child import Child
+from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import BadSchema, BadStatement, Database
-from workers.storage.farewell import left_since
-from workers.storage.followed_table import BATCH, FollowedTable
-from workers.storage.reachable import Unavailable
+from workers.storage.mirrored_table import BATCH, FollowedTable
 from workers.storage.row_writer import DELETED, RowWriter, kind_of, parts
+from workers.storage.shutdown_marker import left_since
 from workers.system.clocks import wall_ms
 
 COUNTER_BITS: Final = 16

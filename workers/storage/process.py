@@ -27,15 +27,16 @@ from proxy.shm.change_reader import ChangeReader
 from proxy.shm.continuity import vouch
 from proxy.shm.table import Table
 from proxy.shm.table_ids import DIALOGS, LOCATION, READER_STORAGE
-from proxy.storage.kinds import Fields, Kind, Status, StorageQuery, decode_question, field_of
 from proxy.storage.modes import DELAYED, MIRRORED, PROMPT, SHUTDOWN, SQL_ONLY
-from proxy.storage.refusals import RefusalLog
+from proxy.storage.queries import Fields, Kind, Status, StorageQuery, decode_question, field_of
+from proxy.storage.rejected_writes import RefusalLog
 from proxy.storage.status import SETTLED
 from workers.runtime.child import Child, Commit
 from workers.runtime.internal_messages import InternalMessage, tell_workers
 from workers.settings import contents
 from workers.settings.sections import Config
-from workers.storage.call_records import CallRecords
+from workers.storage.cdr_tables import CallRecords
+from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import (
     BadStatement,
     Database,
@@ -44,16 +45,15 @@ from workers.storage.database import (
     count_statements,
 )
 from workers.storage.database_set import DatabaseSet
-from workers.storage.farewell import say_farewell
 from workers.storage.gateway_tables import GatewayTables
 from workers.storage.location_mirror import LocationMirror
 from workers.storage.mirror import Mirror
 from workers.storage.provisioning import Provisioning
 from workers.storage.query_handlers import QUERIES, USER_FIELDS, QueryHandler
-from workers.storage.reachable import Unavailable
-from workers.storage.row_readers import RowReaders
+from workers.storage.row_caches import RowReaders
+from workers.storage.shutdown_marker import say_farewell
 from workers.storage.sql_only import SqlOnly
-from workers.storage.user_groups import UserGroups
+from workers.storage.subscriber_preload import UserGroups
 from workers.system.kernel_addresses import Address, AddressWatch
 from workers.system.wakeups import add_to
 

@@ -21,7 +21,6 @@ from sqlalchemy import Connection, bindparam, delete, inspect, or_, select, text
 
 from proxy.errors import SipherdError
 from proxy.storage import schema
-from proxy.storage.kinds import StorageQuery
 from proxy.storage.provisioned import (
     BUCKETS,
     NODE_BITS,
@@ -34,6 +33,7 @@ from proxy.storage.provisioned import (
     next_version,
     number_of,
 )
+from proxy.storage.queries import StorageQuery
 from proxy.storage.row_messages import (
     ASK,
     MESSAGE_BYTES,
@@ -51,10 +51,10 @@ from proxy.storage.statements import keep_notes
 from workers.runtime.child import Child
 from workers.runtime.internal_messages import CLUSTERER, InternalMessage, send_internal
 from workers.runtime.logs import Log
+from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import BadStatement, Database
 from workers.storage.provisioned_table import PAGE, ProvisionedTable, Seen, SeenPage, Stored
-from workers.storage.reachable import Unavailable
-from workers.storage.row_readers import RowReaders
+from workers.storage.row_caches import RowReaders
 from workers.storage.row_writer import kind_of, parts
 from workers.system.clocks import wall_ms
 from workers.system.wakeups import add_to

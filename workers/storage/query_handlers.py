@@ -15,12 +15,12 @@ from sqlalchemy.sql.functions import FunctionElement
 
 from proxy.features.policy_tools.dialplan import COLUMNS as DIALPLAN
 from proxy.storage import schema
-from proxy.storage.kinds import Fields, Kind, Part, Status, StorageQuery, encode_part, field_of
+from proxy.storage.queries import Fields, Kind, Part, Status, StorageQuery, encode_part, field_of
 from workers.runtime.child import Child
 from workers.runtime.internal_messages import Deliveries, InternalMessage
+from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import BadSchema, BadStatement, UnknownLetters
 from workers.storage.database_set import DatabaseSet
-from workers.storage.reachable import Unavailable
 
 ROWS_OF_A_PART: Final = 200
 USER_FIELDS: Final = 2  # name and domain

@@ -1,7 +1,7 @@
 """What a key-value store does for registrations: a document for each AoR, and who wrote last.
 
 A product is one file with one subclass of RecordStore, see redis_store.py, and a line in
-proxy/storage/products.py. Its methods raise `errors` when the store cannot be asked; what follows
+proxy/storage/backends.py. Its methods raise `errors` when the store cannot be asked; what follows
 from that is decided here, for all products.
 """
 
@@ -17,11 +17,11 @@ from sqlalchemy.engine import make_url
 
 from proxy.limits.counters import CDB_SLOW_QUERIES, CDB_TOTAL_QUERIES
 from proxy.shm.process_table import Counters
-from proxy.storage.products import product_of
+from proxy.storage.backends import product_of
 from workers.runtime.logs import Log
+from workers.storage.circuit_breaker import Reachable, Unavailable
 from workers.storage.database import SLOW_S, shown
 from workers.storage.documents import Document
-from workers.storage.reachable import Reachable, Unavailable
 
 CONNECT_S: Final = 2
 LONGEST_CALL_S: Final = 4  # below [workers] hang_seconds, so that a silent server costs no process

@@ -16,27 +16,27 @@ from proxy.errors import BadMessage, CorruptRecord
 from proxy.limits.counters import STORAGE_ROWS_REFUSED
 from proxy.registrar.binding import Binding, Faults, decode, encode
 from proxy.registrar.commit import commit_bindings
-from proxy.registrar.opensips_part import KeptParts
+from proxy.registrar.history_events import Witness, expired
+from proxy.registrar.opensips_fields import KeptParts
 from proxy.registrar.row_differences import KnownRows, difference, known_of
 from proxy.registrar.rows import WIDTHS, RowReader, plain_row, split_aor
 from proxy.registrar.save import RegisterResult, Registrar
-from proxy.registrar.witness import Witness, expired
 from proxy.shm.location_table import LocationTable
 from proxy.sip.address import address_from
 from proxy.sip.message import Message, parse
 from proxy.sip.uri import parse_uri
 from proxy.storage import statements
-from proxy.storage.kinds import Status, StorageQuery
+from proxy.storage.queries import Status, StorageQuery
 from proxy.storage.schema import location
 from proxy.versions.hlc import HybridClock
 from workers.runtime.child import Child
 from workers.settings.registrar_rules import rules_of
+from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import BadSchema, BadStatement, UnknownLetters
 from workers.storage.database_clock import DatabaseClock
 from workers.storage.database_set import DatabaseSet
 from workers.storage.mirror import default_domain, home_left_out, version_at
 from workers.storage.query_handlers import QueryHandler
-from workers.storage.reachable import Unavailable
 from workers.storage.row_writer import RowWriter, kind_of
 from workers.system.clocks import wall_ms
 from workers.tables.location import private_location

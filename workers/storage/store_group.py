@@ -14,8 +14,8 @@ from contextlib import suppress
 from typing import Any
 
 from workers.runtime.logs import Log
-from workers.storage.followed_table import FollowedTable
-from workers.storage.reachable import Reachable, Unavailable
+from workers.storage.circuit_breaker import Reachable, Unavailable
+from workers.storage.mirrored_table import FollowedTable
 
 
 class FollowedStore:

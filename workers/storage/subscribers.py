@@ -14,7 +14,7 @@ from proxy.limits.bounds import AOR_BYTES, PASSWORD_BYTES
 from proxy.registrar.domains import Domains, plain_domain
 from proxy.sip.digest import ha1_of, ha1s_of
 from proxy.storage import schema
-from proxy.storage.kinds import field_of
+from proxy.storage.queries import field_of
 from workers.storage.query_handlers import is_domain
 from workers.storage.setup import with_database
 

@@ -13,7 +13,7 @@ from proxy.transaction.timers import Timed
 
 if TYPE_CHECKING:
     from workers.streams.tls import TlsLayer
-    from workers.streams.upgrade import WebSocketUpgrade
+    from workers.streams.websocket_upgrade import WebSocketUpgrade
 
 # What has to be agreed upon before SIP is spoken, in this order; most connections skip some.
 CONNECTING: Final = 0  # we have called, and nobody has answered yet

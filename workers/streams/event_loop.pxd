@@ -1,8 +1,8 @@
 cimport cython
 
 from proxy.shm.inbox cimport Inbox
-from proxy.streams.head cimport Head, head_of, is_response, pair_of, with_length
-from proxy.streams.repetition cimport Repetition
+from proxy.streams.header_scan cimport Head, head_of, is_response, pair_of, with_length
+from proxy.streams.retransmission cimport Repetition
 from workers.streams.connection cimport Connection
 from workers.streams.open_connections cimport OpenConnections
 from workers.streams.socket_calls cimport events_of, failure, let_in, receive, transmit

@@ -16,11 +16,11 @@ from proxy.constants import INTERNAL_LISTENER
 from proxy.errors import BadMessage
 from proxy.limits import counters as ids
 from proxy.sip.address import address_once
-from proxy.sip.refusal import refusal
+from proxy.sip.parse_error_response import refusal
 from proxy.sip.stun import stun_binding_response
 from proxy.streams.admission import Admission
 from proxy.streams.framing import PING
-from proxy.streams.head import head_of, is_response, pair_of, with_length
+from proxy.streams.header_scan import head_of, is_response, pair_of, with_length
 from proxy.streams.websocket import NORMAL
 from workers.streams.connection import CLOSED, CONNECTING, OPEN, PONG, Connection
 from workers.streams.open_connections import (
@@ -36,11 +36,11 @@ from workers.streams.socket_calls import acknowledge, events_of, failure, let_in
 if TYPE_CHECKING:
     from proxy.shm.flows import FlowTable
     from proxy.shm.process_table import Counters
-    from proxy.streams.head import Head
+    from proxy.streams.header_scan import Head
     from workers.runtime.logs import Log
     from workers.runtime.mailbox import Mailbox
-    from workers.streams.delivery import Delivery
-    from workers.streams.greeting import Greeter
+    from workers.streams.handshake import Greeter
+    from workers.streams.worker_dispatch import Delivery
     from workers.system.stream_listeners import StreamListener
 
 OUT: Final = select.EPOLLOUT

@@ -5,10 +5,10 @@ from proxy.shm.flows cimport FlowTable
 from proxy.sip.address cimport Address, address_from
 from proxy.sip.grammar cimport Bytes, word_at
 from proxy.sip.scanner cimport call_id_hash
-from proxy.streams.repetition cimport Repetition
+from proxy.streams.retransmission cimport Repetition
 from proxy.transaction.timers cimport Queue, Timers
 from workers.streams.connection cimport Connection, Owner
-from workers.streams.delivery cimport Delivery
+from workers.streams.worker_dispatch cimport Delivery
 from workers.streams.socket_calls cimport transmit
 
 cdef int V4

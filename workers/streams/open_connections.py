@@ -19,7 +19,7 @@ from proxy.sip.address import Address, address_by, address_from, sockaddr_by
 from proxy.sip.patching import new_way_back
 from proxy.sip.scanner import call_id_hash
 from proxy.streams.admission import Admission
-from proxy.streams.repetition import LAST_S, Repetition
+from proxy.streams.retransmission import LAST_S, Repetition
 from proxy.transaction.timers import Timers
 from workers.streams.connection import CLOSED, CONNECTING, OPEN, Connection, Owner
 from workers.streams.socket_calls import transmit
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from proxy.shm.flows import FlowTable
     from proxy.shm.process_table import Counters
     from workers.runtime.logs import Log
-    from workers.streams.delivery import Delivery
+    from workers.streams.worker_dispatch import Delivery
     from workers.system.stream_listeners import StreamListener
 
 WATCH_S: Final = 20.0  # between two looks at a connection

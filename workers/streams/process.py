@@ -13,15 +13,15 @@ from proxy.limits import counters
 from proxy.limits.source import Trusted
 from proxy.shm.flows import NOBODY
 from proxy.streams.admission import Admission, Bounds
-from proxy.streams.repetition import LAST_S
+from proxy.streams.retransmission import LAST_S
 from workers.runtime.child import Child, Commit
 from workers.settings.certificates import Certificates
 from workers.settings.sections import Config
 from workers.settings.streams import possible_connections
-from workers.streams.delivery import Delivery
 from workers.streams.event_loop import StreamLoop
-from workers.streams.greeting import Greeter
+from workers.streams.handshake import Greeter
 from workers.streams.tickets import share_tickets
+from workers.streams.worker_dispatch import Delivery
 from workers.system import memory, priority
 from workers.system.descriptors import allow_descriptors
 

@@ -28,8 +28,8 @@ from workers.supervisor.slots import Children, Exit, Slot
 from workers.supervisor.sockets import is_reachable
 from workers.supervisor.steps import Steps, Until
 from workers.supervisor.system import REFUSED, System, reason_of
-from workers.supervisor.trial import Trial
 from workers.supervisor.upgrade import Upgrade
+from workers.supervisor.validation import Trial
 from workers.system.version import FOLDER, VERSION
 
 if TYPE_CHECKING:

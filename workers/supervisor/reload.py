@@ -19,12 +19,12 @@ from workers.runtime.child import ExitCode
 from workers.runtime.reload_outcome import ReloadOutcome
 from workers.runtime.revision import ConfigRevision, RevisionBoard
 from workers.settings.file import load
-from workers.settings.live import changes, fixed, moved
 from workers.settings.policy_script import compile_script, run_script
+from workers.settings.reloadable import changes, fixed, moved
 from workers.supervisor.slots import Slot
 from workers.supervisor.steps import Steps, Until
 from workers.supervisor.system import REFUSED, reason_of
-from workers.supervisor.trial import NO_MEMORY, SAID_BYTES, Trial
+from workers.supervisor.validation import NO_MEMORY, SAID_BYTES, Trial
 from workers.system import memory, priority
 
 if TYPE_CHECKING:
@@ -184,7 +184,7 @@ def read_revision(running: Config, serving: bytes) -> ConfigRevision:
     file = config.routing.script
     code = compile_script(file)
     script = run_script(code, file)
-    from workers.settings.script_slips import slips_of  # for a trial alone
+    from workers.settings.script_lint import slips_of  # for a trial alone
 
     slips = slips_of(code, script, file, config)
     if slips and marshal.loads(code) == marshal.loads(serving):  # what serves may stay as it is

@@ -37,8 +37,8 @@ from workers.supervisor.upgrade_state import ProgramHistory
 from workers.system import priority
 from workers.system.version import FOLDER, VERSION
 from workers.system.wakeups import add_to
-from workers.tables.folder import lock_folder, node_secret, prepare_folder
 from workers.tables.limits import declare_pipes
+from workers.tables.runtime_dir import lock_folder, node_secret, prepare_folder
 from workers.tables.shared_files import Tables, open_tables
 from workers.tables.streams import STREAMS, StreamTables
 

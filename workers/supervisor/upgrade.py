@@ -24,10 +24,10 @@ from workers.supervisor.reload import wanted_workers
 from workers.supervisor.slots import Children, Exit, Slot
 from workers.supervisor.steps import Steps, Until
 from workers.supervisor.system import REFUSED, reason_of
-from workers.supervisor.trial import Trial
 from workers.supervisor.upgrade_environment import TRIAL
 from workers.supervisor.upgrade_restore import state_of
 from workers.supervisor.upgrade_state import Program, UpgradeState, hand_over, returned
+from workers.supervisor.validation import Trial
 from workers.system.pure_python import end_permission
 from workers.system.version import FOLDER, VERSION
 from workers.tables.streams import STREAMS

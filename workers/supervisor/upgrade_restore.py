@@ -15,8 +15,8 @@ from workers.runtime.log_levels import LogLevels
 from workers.runtime.logs import LogPipe, LogSink
 from workers.runtime.mailbox import Mailbox
 from workers.runtime.revision import ConfigRevision, RevisionBoard
-from workers.settings.live import fixed, moved
 from workers.settings.policy_script import compile_script
+from workers.settings.reloadable import fixed, moved
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint, parse_endpoint
 from workers.supervisor.resources import LogOutput, Resources
@@ -33,9 +33,9 @@ from workers.supervisor.upgrade_state import (
     SavedGeneration,
     UpgradeState,
 )
-from workers.tables.folder import node_secret
 from workers.tables.inherited import files_of, inherit_tables
 from workers.tables.opening import Opening
+from workers.tables.runtime_dir import node_secret
 from workers.tables.streams import STREAMS, StreamTables
 
 LEVELS: Final = "levels"

@@ -9,8 +9,8 @@ import secrets
 import time
 from typing import Final
 
+from proxy.dialog.deadlines import Intervals
 from proxy.dialog.decoded import DialogRecord, decode
-from proxy.dialog.due import Intervals
 from proxy.dialog.layout import AT_STATE
 from proxy.dialog.profiles import Profiles
 from proxy.dialog.record import did_of, units_of

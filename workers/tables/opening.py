@@ -10,7 +10,7 @@ from typing import Any
 from proxy.shm.arena import Arena
 from workers.runtime.logs import Log
 from workers.settings.sections import Config
-from workers.tables.folder import read_boot_id
+from workers.tables.runtime_dir import read_boot_id
 
 
 @dataclass(frozen=True, slots=True)

@@ -122,7 +122,9 @@ class Tables:
     questions: Inbox  # what others want of the storage process
     storage: Page  # what the storage process says of itself
     events: Inbox | None  # for the history, which the timekeeper writes
-    refusals: Page  # which registrations the database has refused (proxy/storage/refusals.py)
+    refusals: (
+        Page  # which registrations the database has refused (proxy/storage/rejected_writes.py)
+    )
     reloads: Page  # what has come of the last one (workers/runtime/reload_outcome.py)
     cluster_status: Page | None  # what the clusterer says of itself; None: no [cluster]
     cluster: ClusterPage | None  # for whom this node acts

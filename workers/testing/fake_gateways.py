@@ -13,7 +13,7 @@ from proxy.errors import SipherdError
 from proxy.features.gateways.addresses import GatewayAddresses
 from proxy.features.gateways.failover import Gateways
 from proxy.gateways import health
-from proxy.gateways.route_book import RouteBook
+from proxy.gateways.route_table import RouteBook
 from proxy.gateways.routes import ALWAYS, Router, Rule
 from proxy.limits.bounds import GATEWAYS
 from proxy.shm.gateway_table import DISABLED, GatewayTable

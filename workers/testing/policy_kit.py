@@ -51,7 +51,7 @@ from proxy.sip.headers import parse_contacts
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import ack_for, cancel_for
 from proxy.sip.uri import parse_uri
-from proxy.storage.kinds import Fields, Kind, Status, field_of
+from proxy.storage.queries import Fields, Kind, Status, field_of
 from workers.runtime.storage_client import StorageResult
 from workers.settings.file import load
 from workers.settings.policy_script import load_policy

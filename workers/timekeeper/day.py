@@ -10,7 +10,7 @@ import orjson
 
 from workers.runtime.child import Child
 from workers.runtime.day_samples import DAY_S, STEP_S, samples_in
-from workers.tables.folder import DAY
+from workers.tables.runtime_dir import DAY
 
 LOOK_S: Final = 10
 

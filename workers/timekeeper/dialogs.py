@@ -17,9 +17,9 @@ import orjson
 
 from proxy.dialog import layout as at
 from proxy.dialog.call_detail import call_detail
+from proxy.dialog.deadlines import may_be_removed
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.due import may_be_removed
 from proxy.dialog.store import version_of
 from proxy.dialog.sweep import GRAVES_AT_A_TIME, Sweep
 from proxy.dialog.tracker import Tracker
@@ -37,7 +37,7 @@ from workers.runtime.internal_messages import InternalMessage, send_to_owner
 from workers.system.rotated_files import latest_files
 from workers.system.terminal_json import plain_json
 from workers.timekeeper.history import HistoryKeeper
-from workers.timekeeper.rest import Rest
+from workers.timekeeper.sweep_schedule import Rest
 from workers.timekeeper.webhook import AnsweredCalls
 
 AGAIN_S: Final = 5  # before a file that could not be written is tried again

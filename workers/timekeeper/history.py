@@ -12,15 +12,15 @@ from proxy.dialog.store import DialogStore
 from proxy.errors import ShmError
 from proxy.registrar.binding import decode as bindings_in
 from proxy.registrar.expire import ExpiryHorizon
+from proxy.registrar.history_events import expired
 from proxy.registrar.layout import REMOVED
 from proxy.registrar.record import binding_count
-from proxy.registrar.witness import expired
 from proxy.shm.event_file import SMALLEST
 from proxy.shm.history import Event, History, Thread
 from proxy.shm.words import get_u32, get_u64
 from workers.runtime.child import Child
 from workers.runtime.internal_messages import InternalMessage
-from workers.tables.folder import HISTORY
+from workers.tables.runtime_dir import HISTORY
 from workers.timekeeper.day import DayKeeper
 from workers.timekeeper.event_files import open_events
 from workers.timekeeper.webhook import PATIENCE, WebhookWriter

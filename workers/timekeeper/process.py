@@ -36,7 +36,7 @@ from workers.timekeeper.dialogs import DialogKeeper
 from workers.timekeeper.gateways import GatewayKeeper
 from workers.timekeeper.history import HistoryKeeper, expired_in
 from workers.timekeeper.load import SAMPLE_S, LoadGauge, ProcessLoad
-from workers.timekeeper.rest import Rest
+from workers.timekeeper.sweep_schedule import Rest
 
 TURN_S: Final = 1.0
 SWEEP_BATCH: Final = 64  # keys in a stretch

@@ -26,7 +26,7 @@ from proxy.shm.in_parts import in_parts
 from proxy.shm.outbox import ID_BYTES, Outbox
 from proxy.shm.table_ids import DIALOGS
 from proxy.shm.words import get_u64
-from workers.tables.folder import WEBHOOK
+from workers.tables.runtime_dir import WEBHOOK
 from workers.timekeeper.event_files import open_events
 
 if TYPE_CHECKING:

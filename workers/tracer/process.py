@@ -20,7 +20,7 @@ from proxy.tracing.traces import CONFIGURED, PAGE, SENT, Trace, decode, encode
 from workers.runtime.internal_messages import InternalMessage, tell_workers
 from workers.runtime.periodic_loop import take_turns
 from workers.tracer.collectors import Collector, collector_of
-from workers.tracer.trace_memory import TraceMemory
+from workers.tracer.trace_store import TraceMemory
 
 if TYPE_CHECKING:
     from workers.runtime.child import Child, Commit

@@ -26,7 +26,7 @@ from proxy.features.auth.user_queries import ALIAS, SUBSCRIBER, URIS, Field
 from proxy.features.policy_tools.dialplan import Dialplan
 from proxy.features.policy_tools.toolbox import Toolbox
 from proxy.shm.row_page import Row, packed, unpacked
-from proxy.storage.kinds import Kind, Status
+from proxy.storage.queries import Kind, Status
 from proxy.transaction.timers import Timed
 from workers.runtime.child import Child
 from workers.runtime.internal_messages import InternalMessage, send_internal

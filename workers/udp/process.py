@@ -36,7 +36,7 @@ from proxy.shm.table_ids import READER_STORAGE
 from proxy.shm.timed_runs import TimedRuns
 from proxy.shm.worker_table import WorkerCommand
 from proxy.storage.modes import PROMPT, SQL_ONLY
-from proxy.storage.refusals import Refusals
+from proxy.storage.rejected_writes import Refusals
 from proxy.transaction.layer import TransactionLayer
 from proxy.transaction.timers import TimerConfig
 from workers.runtime.child import Child, Commit
@@ -53,12 +53,12 @@ from workers.udp.datagrams import DatagramSocket
 from workers.udp.dispatch import Dispatch, Predecessor
 from workers.udp.event_loop import IDLE_SECONDS, EventLoop
 from workers.udp.gateways import GatewayFollower
-from workers.udp.inheritance import Inheritance
 from workers.udp.lifecycle import Lifecycle
 from workers.udp.media import EngineFollower, EngineSockets
 from workers.udp.nat_pinger import NatPinger
 from workers.udp.neighbours import Neighbours
 from workers.udp.overload import OverloadWatch, salt
+from workers.udp.request_recovery import Inheritance
 from workers.udp.resolver import Resolver, SocketWatcher
 from workers.udp.revision import Revision
 from workers.udp.socket_filter import SocketFilter
@@ -364,7 +364,7 @@ def first_script(child: Child) -> Script:
     file = child.config.routing.script
     script = run_script(child.script, file)
     if child.first and not child.beaten_at:  # no time for it when a worker is replaced
-        from workers.settings.script_slips import refuse_forgotten
+        from workers.settings.script_lint import refuse_forgotten
 
         refuse_forgotten(child.script, script, file)
     return script

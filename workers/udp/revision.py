@@ -16,10 +16,10 @@ from workers.runtime.bans import Bans, bans_of
 from workers.runtime.dialogs import dialog_rules_of
 from workers.settings.registrar_rules import advertised_of, domains_of, hosts_of, rules_of
 from workers.settings.routing_rules import emergency_names, pipes_of, tables_of, use_limits
+from workers.udp.anycast import siblings_of
 from workers.udp.authentication import use_rules
 from workers.udp.overload import overload_rules
 from workers.udp.routes import routes_of
-from workers.udp.siblings import siblings_of
 
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext

@@ -4,7 +4,7 @@ from libc.stdint cimport uint32_t, uint64_t
 from proxy.shm.flows cimport Flows
 from proxy.shm.inbox cimport Inbox
 from proxy.sip.address cimport Address
-from proxy.streams.head cimport is_response
+from proxy.streams.header_scan cimport is_response
 from workers.system.wakeups cimport wake_owners
 
 cdef int FULL, WAKE, OPEN

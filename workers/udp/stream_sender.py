@@ -12,7 +12,7 @@ from proxy.shm.inbox import Inbox
 from proxy.sip.address import Address
 from proxy.sip.message import parse
 from proxy.sip.patching import new_way_back
-from proxy.streams.head import is_response
+from proxy.streams.header_scan import is_response
 from proxy.transaction.layer import Outgoing
 from proxy.transaction.states import Stimulus
 from workers.system.wakeups import wake_owners

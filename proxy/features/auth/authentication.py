@@ -15,7 +15,7 @@ from proxy.core.hooks import Feature
 from proxy.core.privacy import caller_of, is_nobody
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
-from proxy.dialog.refusers import DATABASE, OTHER_USER, PASSWORD
+from proxy.dialog.rejection_sources import DATABASE, OTHER_USER, PASSWORD
 from proxy.errors import BadMessage, LockTimeout
 from proxy.features.auth.nonce import Nonces, serial_of
 from proxy.features.auth.result_cache import FOUND, CachedAnswer

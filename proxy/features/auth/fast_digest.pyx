@@ -22,7 +22,7 @@ from proxy.core.context cimport WorkerContext
 from proxy.shm.packed cimport get_u32
 from proxy.sip.grammar cimport TOKEN, Bytes, find_byte, word_at
 from proxy.sip.message cimport Message
-from proxy.sip.usual_address cimport is_way
+from proxy.sip.fast_address cimport is_way
 
 from proxy.errors import BadMessage, LockTimeout, ShmError
 from proxy.limits import counters

@@ -25,7 +25,7 @@ from proxy.features.auth.user_queries import AliasQuestion, Field, Rows, UserQue
 from proxy.limits import bounds
 from proxy.limits.counters import AUTH_FETCH_FAILURES, AUTH_FETCHES, AUTH_WAITS
 from proxy.sip.uri import Uri, escape_user, parse_uri, unescape_user
-from proxy.storage.kinds import Status
+from proxy.storage.queries import Status
 
 FETCH_SECONDS = bounds.FETCH_SECONDS
 WAITERS = bounds.FETCH_WAITERS

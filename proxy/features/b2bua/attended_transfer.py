@@ -11,9 +11,9 @@ import re
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from proxy.dialog.bridge import ASKING, OFFERING, End, Plan, keep_plan, parked_in
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.joint import ASKING, OFFERING, End, Plan, keep_plan, parked_in
 from proxy.dialog.record import find_leg, key_of
 from proxy.dialog.route_set import target_of
 from proxy.dialog.states import DialogState, EndReason
@@ -22,8 +22,8 @@ from proxy.features.b2bua.bridged_media import seen_by_engine
 from proxy.features.b2bua.reinvite import Reinvite, nothing
 from proxy.features.topology_hiding.b2bua_tags import call_replaced
 from proxy.features.uac.dialog_requests import plan_byes
-from proxy.sip.description import description_of
 from proxy.sip.message import Message
+from proxy.sip.sdp import description_of
 from proxy.subscriptions.user_calls import place_of
 
 if TYPE_CHECKING:

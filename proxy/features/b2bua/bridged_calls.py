@@ -8,17 +8,17 @@ from typing import Any, NamedTuple
 from proxy.constants import INTERNAL_LISTENER, LOOK_MESSAGE, reason_phrase
 from proxy.core.client_request import ignore
 from proxy.core.context import WorkerContext
+from proxy.dialog.bridge import End, Plan, is_own_leg, keep_plan, last_sent
 from proxy.dialog.bridged import bridged_dialog
+from proxy.dialog.cseq_shift import take_number
+from proxy.dialog.deadlines import next_due
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.due import next_due
-from proxy.dialog.joint import End, Plan, is_own_leg, keep_plan, last_sent
 from proxy.dialog.layout import LEG_TAG
-from proxy.dialog.numbering import take_number
+from proxy.dialog.local_requests import Content, request_within
 from proxy.dialog.record import leg_string
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import Tracker
-from proxy.dialog.within import Content, request_within
 from proxy.errors import BadMessage
 from proxy.features.b2bua.local_leg import OwnSide
 from proxy.features.b2bua.loopback import Home

@@ -13,16 +13,16 @@ from collections.abc import Callable
 from typing import Final
 
 from proxy.core.context import WorkerContext
+from proxy.dialog.bridge import AGREEING, MOVING, OFFERING, plan_in
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.joint import AGREEING, MOVING, OFFERING, plan_in
 from proxy.dialog.layout import LEG_TAG
 from proxy.dialog.record import leg_string
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchoring import Anchoring, GoOn, caller_of, is_anchored, session_of
 from proxy.sip.address import Address, address_of, address_reached
-from proxy.sip.description import description_of, with_description
 from proxy.sip.header_ids import FROM, TO
 from proxy.sip.message import Message, parse
+from proxy.sip.sdp import description_of, with_description
 
 BRINGING: Final = (OFFERING, MOVING, AGREEING)  # one side hears where the other is
 Hear = Callable[[Message], None]

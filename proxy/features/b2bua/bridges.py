@@ -11,10 +11,7 @@ from typing import Final
 
 from proxy.core.context import WorkerContext
 from proxy.core.relay import Relay
-from proxy.dialog.decoded import Leg
-from proxy.dialog.dialog import Dialog
-from proxy.dialog.hidden import hidden_in, hidden_with, nameless
-from proxy.dialog.joint import (
+from proxy.dialog.bridge import (
     AGREEING,
     ASKING,
     CALLING,
@@ -34,9 +31,12 @@ from proxy.dialog.joint import (
     parked_in,
     plan_in,
 )
+from proxy.dialog.cseq_shift import came_as
+from proxy.dialog.decoded import Leg
+from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import AT_INVITE_CSEQ
-from proxy.dialog.numbering import came_as
 from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.topology_hiding import hidden_in, hidden_with, nameless
 from proxy.dialog.tracker import Tracker
 from proxy.dialog.validation import other_side
 from proxy.features.b2bua.attended_transfer import Question
@@ -54,9 +54,9 @@ from proxy.features.topology_hiding.call_ids import call_id_meant
 from proxy.features.topology_hiding.session_timers import note_told
 from proxy.features.uac.dialog_requests import Hear, OwnRequests, name_of, plan_byes
 from proxy.shm.words import get_u32
-from proxy.sip.description import description_of
 from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, TO
 from proxy.sip.message import Message, parse
+from proxy.sip.sdp import description_of
 
 AS_EVER: Final = 1  # in the place of a status: a request goes on as in any call
 GOES_ON: Final = 0

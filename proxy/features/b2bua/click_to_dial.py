@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Final
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import call_from
 from proxy.core.user import User
+from proxy.dialog.bridge import End, Plan, confirm, keep_plan, last_sent, leave_open, plan_in
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.joint import End, Plan, confirm, keep_plan, last_sent, leave_open, plan_in
-from proxy.dialog.steps import description_kept
+from proxy.dialog.transitions import description_kept
 from proxy.features.b2bua.attended_transfer import on_hold
 from proxy.features.b2bua.bridged_media import seen_by_engine, with_values
 from proxy.features.b2bua.bridges import Joints
@@ -27,9 +27,9 @@ from proxy.features.b2bua.refer_handler import Accepted
 from proxy.features.b2bua.transfer import WATCH, Transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.sip.address import address_of
-from proxy.sip.description import description_of
 from proxy.sip.header_ids import VIA
 from proxy.sip.message import Message, parse
+from proxy.sip.sdp import description_of
 from proxy.sip.uri import parse_uri, unescape_user
 
 if TYPE_CHECKING:

@@ -17,8 +17,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from proxy.dialog.bridge import CALLING, End, Plan, confirm, last_sent
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.joint import CALLING, End, Plan, confirm, last_sent
 from proxy.dialog.states import EndReason
 from proxy.features.b2bua.attended_transfer import on_hold
 from proxy.features.b2bua.messages import Acknowledgement
@@ -26,8 +26,8 @@ from proxy.features.b2bua.offer_answer import is_as_told
 from proxy.features.b2bua.reinvite import Reinvite, Then, nothing
 from proxy.features.b2bua.session_refresh import Renewal
 from proxy.features.media.music_on_hold import play
-from proxy.sip.description import description_of
 from proxy.sip.message import Message
+from proxy.sip.sdp import description_of
 from proxy.transaction.timers import Timed
 
 if TYPE_CHECKING:

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.constants import BRANCH_COOKIE, OURSELVES
 from proxy.core.request import ServerRequest
+from proxy.dialog.bridge import End, Parked, is_there, mark, parked_in
+from proxy.dialog.deadlines import PLAN_S, lacks_ack
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.due import PLAN_S, lacks_ack
-from proxy.dialog.joint import End, Parked, is_there, mark, parked_in
 from proxy.dialog.layout import LEG_TAG
 from proxy.dialog.profiles import PARKED
 from proxy.dialog.record import leg_string
@@ -29,10 +29,10 @@ from proxy.features.topology_hiding.responses import concealed, revealed
 from proxy.features.topology_hiding.session_timers import note_told
 from proxy.registrar.lookup import target_for
 from proxy.sip.address import Address
-from proxy.sip.description import description_of
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import forwarded_response, response
-from proxy.sip.silence import silence
+from proxy.sip.placeholder_sdp import silence
+from proxy.sip.sdp import description_of
 from proxy.transaction.layer import Transaction
 from proxy.transaction.matching import server_key
 from proxy.transaction.timers import Timed

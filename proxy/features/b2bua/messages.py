@@ -6,7 +6,7 @@ from typing import Final
 
 from proxy.core.client_request import ClientRequest
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.within import Content, Way, request_within, way_to
+from proxy.dialog.local_requests import Content, Way, request_within, way_to
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
 

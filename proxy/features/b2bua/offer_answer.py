@@ -16,8 +16,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from proxy.dialog.bridge import AGREEING, End, Plan
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.joint import AGREEING, End, Plan
 from proxy.features.b2bua.attended_transfer import DIRECTION, on_hold
 from proxy.features.b2bua.bridged_media import is_carried, seen_by_engine
 from proxy.features.b2bua.messages import within
@@ -26,8 +26,8 @@ from proxy.features.b2bua.reinvite import Reinvite, Then
 from proxy.features.b2bua.states import TransferEvent
 from proxy.features.media.anchoring import caller_of, session_of
 from proxy.features.media.session import Side
-from proxy.sip.description import NOWHERE, description_of, parse_description
 from proxy.sip.message import Message
+from proxy.sip.sdp import NOWHERE, description_of, parse_description
 
 if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer

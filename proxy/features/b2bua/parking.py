@@ -14,11 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from proxy.constants import BRANCH_COOKIE
-from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.dialog import Dialog
-from proxy.dialog.due import presume_ack
-from proxy.dialog.ended_call import account_of
-from proxy.dialog.joint import (
+from proxy.dialog.bridge import (
     ASKING,
     End,
     Parked,
@@ -29,11 +25,15 @@ from proxy.dialog.joint import (
     parked_in,
     plan_in,
 )
+from proxy.dialog.deadlines import presume_ack
+from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.ended_call import account_of
 from proxy.dialog.profiles import PARKED
 from proxy.dialog.record import key_of
-from proxy.dialog.refusers import LIMIT
+from proxy.dialog.rejection_sources import LIMIT
 from proxy.dialog.states import DialogState, EndReason
-from proxy.dialog.steps import description_kept
+from proxy.dialog.transitions import description_kept
 from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.b2bua.local_leg import note
 from proxy.features.b2bua.offer_answer import is_answer, offer_of

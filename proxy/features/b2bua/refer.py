@@ -7,8 +7,8 @@ from urllib.parse import unquote_to_bytes
 
 from proxy.constants import ALLOW
 from proxy.core.header_changes import check_value
+from proxy.dialog.bridge import CALLING, End, Plan
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.joint import CALLING, End, Plan
 from proxy.dialog.record import key_of
 from proxy.errors import BadMessage
 from proxy.registrar.domains import Domains

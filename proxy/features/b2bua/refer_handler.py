@@ -15,11 +15,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.pending import Pending
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
-from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.dialog import Dialog
-from proxy.dialog.ended_call import address_in
-from proxy.dialog.hidden import BETWEEN, USERS, Hidden, hidden_with
-from proxy.dialog.joint import (
+from proxy.dialog.bridge import (
     ASKING,
     CALLING,
     FAILED,
@@ -30,9 +26,13 @@ from proxy.dialog.joint import (
     leave_open,
     plan_in,
 )
+from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.ended_call import address_in
 from proxy.dialog.layout import JOINT
 from proxy.dialog.record import key_of
 from proxy.dialog.states import DialogState
+from proxy.dialog.topology_hiding import BETWEEN, USERS, Hidden, hidden_with
 from proxy.features.auth.address_groups import source_group
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate, needs_authentication

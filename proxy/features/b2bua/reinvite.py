@@ -6,20 +6,20 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from proxy.dialog.bridge import End
+from proxy.dialog.cseq_shift import take_number
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.joint import End
+from proxy.dialog.local_requests import Content
 from proxy.dialog.nat import is_inside, reached_at
-from proxy.dialog.numbering import take_number
 from proxy.dialog.route_set import target_of
-from proxy.dialog.within import Content
 from proxy.errors import BadMessage
 from proxy.features.b2bua.bridged_media import address_at, seen_by_engine
 from proxy.features.b2bua.messages import PAUSE_S, Acknowledgement, within
 from proxy.features.b2bua.refer import side_of
 from proxy.features.topology_hiding.session_timers import note_told, own_answered, own_lines
 from proxy.features.uac.dialog_requests import CROSSED
-from proxy.sip.description import description_of
 from proxy.sip.message import Message
+from proxy.sip.sdp import description_of
 from proxy.sip.uri import parse_uri
 from proxy.transaction.timers import Timed
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from proxy.core.context import WorkerContext
 from proxy.core.relay import Relay
+from proxy.dialog.bridge import is_joint
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.joint import is_joint
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.toll_fraud.parties import parties_of
 from proxy.features.toll_fraud.refer import objection_to

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import call_from
 from proxy.core.user import User
+from proxy.dialog.bridge import STARTING, End, Plan, parked_in
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import account_of
-from proxy.dialog.joint import STARTING, End, Plan, parked_in
 from proxy.features.auth.authentication import Authentication
 from proxy.features.b2bua.bridged_media import address_at
 from proxy.features.b2bua.bridges import Joints

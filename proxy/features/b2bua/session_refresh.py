@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from proxy.dialog.bridge import CALLING, End, Plan
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.joint import CALLING, End, Plan
+from proxy.dialog.local_requests import Content
 from proxy.dialog.session_timers import note_refresh, timers_of
 from proxy.dialog.states import EndReason
-from proxy.dialog.within import Content
 from proxy.features.b2bua.refer import side_of
 from proxy.features.b2bua.reinvite import Reinvite, Then
 from proxy.features.topology_hiding.session_timers import own_lines

@@ -13,7 +13,7 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import Final
 
-from proxy.dialog.joint import (
+from proxy.dialog.bridge import (
     AGREEING,
     ASKING,
     CALLING,

@@ -17,10 +17,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.dialog import Dialog
-from proxy.dialog.due import next_due
-from proxy.dialog.joint import (
+from proxy.dialog.bridge import (
     AGREEING,
     ASKING,
     CALLING,
@@ -41,11 +38,14 @@ from proxy.dialog.joint import (
     parked_in,
     plan_in,
 )
+from proxy.dialog.cseq_shift import take_number
+from proxy.dialog.deadlines import next_due
+from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import BYE_TO_CALLEE, BYE_TO_CALLER, MEDIA
-from proxy.dialog.numbering import take_number
+from proxy.dialog.local_requests import Content
 from proxy.dialog.record import key_of
 from proxy.dialog.states import DialogState, EndReason
-from proxy.dialog.within import Content
 from proxy.features.b2bua.attended_transfer import give_back, on_hold, want_offer
 from proxy.features.b2bua.bridged_calls import MovedCalls
 from proxy.features.b2bua.bridged_media import seen_by_engine
@@ -69,8 +69,8 @@ from proxy.features.media.music_on_hold import play, stop
 from proxy.features.topology_hiding.session_timers import note as note_timers
 from proxy.features.uac.dialog_requests import Once, settle_bye
 from proxy.limits.counters import TRANSFERS_FAILED, TRANSFERS_JOINED
-from proxy.sip.description import description_of
 from proxy.sip.message import Message
+from proxy.sip.sdp import description_of
 from proxy.transaction.states import State
 from proxy.transaction.timers import Timed
 

@@ -10,7 +10,7 @@ from proxy.core.next_hop.flows import reached_now
 from proxy.errors import BadMessage, ShmError
 from proxy.limits.counters import LOCK_TIMEOUTS, NOTIFIES
 from proxy.shm.named_values import pairs
-from proxy.subscriptions.notice import Notice
+from proxy.subscriptions.notification import Notice
 from proxy.subscriptions.subscriptions import WATCHER, Subscriptions
 
 SILENT = (408, 481)  # its telephone is gone, or has forgotten it; any other answer will do

@@ -9,7 +9,7 @@ from proxy.dialog.record cimport did_text, leg_string, string
 from proxy.dialog.route_set cimport target_of
 from proxy.dialog.rules cimport DialogRules
 from proxy.dialog.store cimport DialogStore
-from proxy.dialog.steps cimport description_kept
+from proxy.dialog.transitions cimport description_kept
 from proxy.dialog.tracker cimport Tracker
 from proxy.dialog.validation cimport other_side, remote_target
 from proxy.registrar.domains cimport Domains

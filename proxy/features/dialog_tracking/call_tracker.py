@@ -19,9 +19,10 @@ from proxy.core.loop_detection import first_branch
 from proxy.core.privacy import is_nobody
 from proxy.core.reject_reasons import LONGEST, failure, way
 from proxy.core.relay import Relay
+from proxy.dialog.cseq_shift import count_on
+from proxy.dialog.deadlines import DESCRIBED
 from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.due import DESCRIBED
 from proxy.dialog.ended_call import address_in
 from proxy.dialog.layout import (
     AT_ANSWERED,
@@ -41,12 +42,11 @@ from proxy.dialog.layout import (
     WITHHELD_FROM,
 )
 from proxy.dialog.nat import caller_reached_at, reached_at, sender_reached_at
-from proxy.dialog.numbering import count_on
 from proxy.dialog.record import did_text, leg_string, string
 from proxy.dialog.route_set import target_of
 from proxy.dialog.states import DialogState, EndReason
-from proxy.dialog.steps import description_kept
 from proxy.dialog.tracker import Tracker
+from proxy.dialog.transitions import description_kept
 from proxy.dialog.validation import Validity, other_side, remote_target, validate
 from proxy.errors import BadMessage
 from proxy.features.dialog_tracking.cseq import name_refer, renumber, unshifted

@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.numbering cimport came_as, sent_as
+from proxy.dialog.cseq_shift cimport came_as, sent_as
 from proxy.dialog.tracker cimport Tracker
 from proxy.core.header_changes cimport HeaderChanges
 from proxy.core.cseq cimport answered_as

@@ -1,6 +1,6 @@
 """CSeq numbers of what goes through a dialog into which we have put requests of our own.
 
-What a side sends goes on with a number shifted as proxy/dialog/numbering.py says; the answers go
+What a side sends goes on with a number shifted as proxy/dialog/cseq_shift.py says; the answers go
 back with the number that the side has used. Headers that name a request (proxy/sip/references.py)
 name it as their reader knows it.
 """
@@ -11,8 +11,8 @@ from functools import partial
 
 from proxy.core.cseq import answered_as
 from proxy.core.relay import Relay
+from proxy.dialog.cseq_shift import came_as, sent_as
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.numbering import came_as, sent_as
 from proxy.dialog.tracker import Tracker
 from proxy.sip.header_ids import CSEQ
 from proxy.sip.message import Message

@@ -5,7 +5,7 @@ from __future__ import annotations
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.runner import Text
-from proxy.dialog.refusers import LIMIT, OVERLOAD
+from proxy.dialog.rejection_sources import LIMIT, OVERLOAD
 from proxy.dialog.rules import flag_bits
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.sip.grammar import as_bytes, as_text

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.record import key_of
 from proxy.dialog.states import DialogState
-from proxy.dialog.untold import untold_call
+from proxy.dialog.unreplicated import untold_call
 from proxy.limits.bounds import DIALOG_LEGS
 
 if TYPE_CHECKING:

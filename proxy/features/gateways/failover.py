@@ -18,7 +18,7 @@ from proxy.core.hooks import Feature
 from proxy.core.pending import rounded
 from proxy.core.registry import Features
 from proxy.dialog.profiles import GATEWAY, MOST_PLACES, place_of
-from proxy.dialog.refusers import NO_GATEWAY
+from proxy.dialog.rejection_sources import NO_GATEWAY
 from proxy.features.dialog_tracking.profiles import add_to_profile, remove_from_profile
 from proxy.features.gateways.trunk_auth import GatewayLogin, logs_in, refuse
 from proxy.features.policy_tools.ratelimit import Ratelimit

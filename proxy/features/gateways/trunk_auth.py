@@ -17,10 +17,10 @@ from proxy.core.fork import Fork, ForkUser
 from proxy.core.policy_errors import is_told
 from proxy.core.relay import Relay
 from proxy.core.targets import target_within
+from proxy.dialog.cseq_shift import take_number
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG
-from proxy.dialog.numbering import take_number
 from proxy.dialog.profiles import GATEWAY
 from proxy.dialog.record import leg_string
 from proxy.dialog.validation import Validity, remote_target, validate

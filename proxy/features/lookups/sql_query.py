@@ -16,7 +16,7 @@ from proxy.core.pending import LATE, Pending
 from proxy.limits.bounds import SQL_SECONDS, SQL_STATEMENT_BYTES, SQL_VALUE_BYTES, SQL_VALUES
 from proxy.limits.counters import SQL_QUERIES, SQL_QUERY_FAILURES
 from proxy.shm.process_table import Counters
-from proxy.storage.kinds import Fields, Kind, Status
+from proxy.storage.queries import Fields, Kind, Status
 
 Value = str | bytes | int | float | None
 Ask = Callable[[int, Fields, Pending, float], None]

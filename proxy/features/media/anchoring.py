@@ -22,8 +22,8 @@ from proxy.features.media.session import MediaSession, parties
 from proxy.limits.counters import MEDIA_FAILURES, MEDIA_ONE_WAY
 from proxy.shm.words import get_u32
 from proxy.sip.address import Address
-from proxy.sip.description import description_of, with_description
 from proxy.sip.message import Message
+from proxy.sip.sdp import description_of, with_description
 
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext

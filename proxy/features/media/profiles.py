@@ -6,7 +6,7 @@ from typing import Final
 
 from proxy.constants import WS, WSS
 from proxy.features.media.bencode import Value
-from proxy.sip.description import parse_description
+from proxy.sip.sdp import parse_description
 
 BROWSERS: Final = frozenset({WS, WSS})
 WEBRTC: Final = "webrtc"

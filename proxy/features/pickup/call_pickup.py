@@ -18,13 +18,13 @@ from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import is_colleague
 from proxy.core.targets import target_reached
 from proxy.core.user import User
+from proxy.dialog.bridge import is_there
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.hidden import hidden_with
-from proxy.dialog.joint import is_there
 from proxy.dialog.layout import AT_STATE
 from proxy.dialog.nat import caller_reached_at
 from proxy.dialog.route_set import target_of
 from proxy.dialog.states import DialogState
+from proxy.dialog.topology_hiding import hidden_with
 from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.toll_fraud.destinations import is_trusted
 from proxy.features.toll_fraud.protected import host_in

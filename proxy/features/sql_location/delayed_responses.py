@@ -19,7 +19,7 @@ from proxy.registrar.record import binding_count
 from proxy.registrar.save import RegisterResult
 from proxy.shm.changes import ChangeRing
 from proxy.shm.process_table import Counters
-from proxy.storage.refusals import Refusals, mark_of
+from proxy.storage.rejected_writes import Refusals, mark_of
 from proxy.versions.hlc import HybridClock
 
 

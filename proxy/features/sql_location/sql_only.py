@@ -20,7 +20,7 @@ from proxy.limits.counters import STORAGE_PARKED_LATE
 from proxy.registrar.commit import commit_record
 from proxy.registrar.record import binding_count
 from proxy.sip.uri import parse_uri
-from proxy.storage.kinds import Fields, Kind
+from proxy.storage.queries import Fields, Kind
 
 if TYPE_CHECKING:
     from proxy.core.request import ServerRequest

@@ -20,7 +20,7 @@ from proxy.core.relay import Relay
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.layout import CALLER_CERTIFIED, LEG_TAG
 from proxy.dialog.record import leg_string
-from proxy.dialog.refusers import FORBIDDEN_TARGET
+from proxy.dialog.rejection_sources import FORBIDDEN_TARGET
 from proxy.errors import BadMessage
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.home_nodes.forwarding import TRACKED_ELSEWHERE

@@ -9,10 +9,10 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from proxy.core.context import WorkerContext
+from proxy.dialog.bridge import is_there
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import account_of
-from proxy.dialog.joint import is_there
 from proxy.dialog.layout import LEG_ELSEWHERE, LEG_TAG
 from proxy.dialog.record import leg_string
 from proxy.errors import BadMessage

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.relay import Relay
-from proxy.dialog.joint import plan_in
-from proxy.dialog.refusers import FORBIDDEN_REFER
+from proxy.dialog.bridge import plan_in
+from proxy.dialog.rejection_sources import FORBIDDEN_REFER
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate
 from proxy.features.home_nodes.forwarding import TRACKED_ELSEWHERE

@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.dialog.hidden cimport Hidden
+from proxy.dialog.topology_hiding cimport Hidden
 from proxy.features.topology_hiding.call_ids cimport call_id_meant, call_id_shown
 from proxy.core.signing.encryption cimport opened, remember, sealed
 from proxy.features.topology_hiding.external_headers cimport rewritten

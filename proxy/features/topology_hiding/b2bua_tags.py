@@ -17,7 +17,7 @@ import cython
 from proxy.core.signing.encryption import opened, remember, sealed
 from proxy.core.signing.signer import Signer
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.hidden import TO_CALLEE, TO_CALLER, Hidden, hidden_with
+from proxy.dialog.topology_hiding import TO_CALLEE, TO_CALLER, Hidden, hidden_with
 from proxy.errors import BadMessage
 from proxy.features.topology_hiding.call_ids import call_id_meant, call_id_shown
 from proxy.features.topology_hiding.external_headers import Changes, rewritten

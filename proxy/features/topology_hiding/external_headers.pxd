@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.dialog.hidden cimport Hidden, contact_here
+from proxy.dialog.topology_hiding cimport Hidden, contact_here
 from proxy.core.signing.encryption cimport sealed
 from proxy.core.signing.signer cimport Signer
 from proxy.sip.draft cimport Draft

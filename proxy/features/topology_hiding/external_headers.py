@@ -6,7 +6,7 @@ import re
 
 from proxy.core.signing.encryption import sealed
 from proxy.core.signing.signer import Signer
-from proxy.dialog.hidden import Hidden, contact_here
+from proxy.dialog.topology_hiding import Hidden, contact_here
 from proxy.sip.draft import Draft
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.headers import contact_uri

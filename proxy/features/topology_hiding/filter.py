@@ -6,7 +6,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.hooks import TopologyFilter
 from proxy.core.relay import Relay
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.hidden import Hidden
+from proxy.dialog.topology_hiding import Hidden
 from proxy.features.topology_hiding.b2bua_tags import call_meant
 from proxy.features.topology_hiding.outgoing import build_hidden, hidden_before
 from proxy.features.topology_hiding.requests import uncovered

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from proxy.constants import reason_phrase
-from proxy.dialog.joint import later_field
+from proxy.dialog.bridge import later_field
 from proxy.errors import Refused
 from proxy.features.topology_hiding.session_timers import check_interval, refresh_answered
 from proxy.transaction.states import State

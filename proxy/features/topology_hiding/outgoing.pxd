@@ -2,7 +2,7 @@ cimport cython
 
 from proxy.core.relay cimport Relay
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.hidden cimport Hidden, hidden_in
+from proxy.dialog.topology_hiding cimport Hidden, hidden_in
 from proxy.dialog.record cimport key_of
 from proxy.dialog.route_set cimport target_of
 from proxy.features.topology_hiding.b2bua_tags cimport names_shown, ways_shown

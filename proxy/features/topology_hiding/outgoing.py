@@ -13,7 +13,11 @@ import cython
 from proxy.core.relay import Relay
 from proxy.core.signing.encryption import sealed
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.hidden import (
+from proxy.dialog.layout import AT_FLAGS, AT_LEGS, HEAD, JOINT
+from proxy.dialog.nat import sender_reached_at
+from proxy.dialog.record import key_of
+from proxy.dialog.route_set import target_of
+from proxy.dialog.topology_hiding import (
     TO_CALLEE,
     TO_CALLER,
     TRACKED,
@@ -21,10 +25,6 @@ from proxy.dialog.hidden import (
     hidden_in,
     nameless,
 )
-from proxy.dialog.layout import AT_FLAGS, AT_LEGS, HEAD, JOINT
-from proxy.dialog.nat import sender_reached_at
-from proxy.dialog.record import key_of
-from proxy.dialog.route_set import target_of
 from proxy.features.topology_hiding.b2bua_tags import names_shown, ways_shown
 from proxy.features.topology_hiding.external_headers import (
     Changes,

@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from proxy.core.signing.signer import Signer
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.hidden import Hidden, hidden_with
 from proxy.dialog.record import find_leg, key_of
+from proxy.dialog.topology_hiding import Hidden, hidden_with
 from proxy.features.topology_hiding.b2bua_tags import call_meant, call_shown
 from proxy.features.topology_hiding.external_headers import rewritten
 from proxy.sip.header_ids import REPLACES

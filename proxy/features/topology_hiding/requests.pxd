@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.hidden cimport Hidden, hidden_in, with_parameters
+from proxy.dialog.topology_hiding cimport Hidden, hidden_in, with_parameters
 from proxy.dialog.record cimport leg_string, string
 from proxy.features.topology_hiding.b2bua_tags cimport Party, names_meant, party_of, ways_shown
 from proxy.features.topology_hiding.external_headers cimport lines_of, rewritten

@@ -13,7 +13,9 @@ import cython
 
 from proxy.core.signing.encryption import opened
 from proxy.core.signing.signer import Signer
-from proxy.dialog.hidden import (
+from proxy.dialog.layout import CONTACT, LEG_CONTACT
+from proxy.dialog.record import leg_string, string
+from proxy.dialog.topology_hiding import (
     HIDDEN_TEXTS,
     TO_CALLEE,
     TO_CALLER,
@@ -23,8 +25,6 @@ from proxy.dialog.hidden import (
     hidden_in,
     with_parameters,
 )
-from proxy.dialog.layout import CONTACT, LEG_CONTACT
-from proxy.dialog.record import leg_string, string
 from proxy.errors import BadMessage
 from proxy.features.topology_hiding.b2bua_tags import (
     CALL_IDS,

@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.hidden cimport Hidden, contact_here, parameter_in
+from proxy.dialog.topology_hiding cimport Hidden, contact_here, parameter_in
 from proxy.features.topology_hiding.b2bua_tags cimport names_meant, names_shown
 from proxy.features.topology_hiding.call_ids cimport call_id_shown
 from proxy.core.signing.encryption cimport opened

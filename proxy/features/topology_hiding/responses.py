@@ -9,8 +9,9 @@ import cython
 
 from proxy.core.signing.encryption import opened
 from proxy.core.signing.signer import Signer
+from proxy.dialog.bridge import is_joint
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.hidden import (
+from proxy.dialog.topology_hiding import (
     HIDDEN_TEXTS,
     TO_CALLEE,
     TO_CALLER,
@@ -19,7 +20,6 @@ from proxy.dialog.hidden import (
     noted,
     parameter_in,
 )
-from proxy.dialog.joint import is_joint
 from proxy.features.topology_hiding.b2bua_tags import TAGS, names_meant, names_shown
 from proxy.features.topology_hiding.call_ids import call_id_shown
 from proxy.features.topology_hiding.external_headers import (

@@ -9,16 +9,16 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from proxy.dialog.bridge import End, joint_in, later_field
 from proxy.dialog.bridged import bridged_dialog
+from proxy.dialog.deadlines import next_due
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.due import next_due
-from proxy.dialog.hidden import Hidden, is_between
-from proxy.dialog.joint import End, joint_in, later_field
 from proxy.dialog.layout import AT_FLAGS, TIMED
 from proxy.dialog.nat import sender_reached_at
 from proxy.dialog.route_set import target_of
 from proxy.dialog.session_timers import SessionTimer, timer_from, timers_in, timers_of, timers_text
+from proxy.dialog.topology_hiding import Hidden, is_between
 from proxy.errors import Refused
 from proxy.features.topology_hiding.external_headers import Changes, lines_of
 from proxy.limits.bounds import DIALOG_SDP_BYTES

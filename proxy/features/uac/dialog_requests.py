@@ -17,15 +17,23 @@ from proxy.core.context import WorkerContext
 from proxy.core.next_hop.flows import reached_now
 from proxy.core.request import ServerRequest
 from proxy.dialog import layout as at
+from proxy.dialog.bridge import CALLING, End, is_own_leg, is_there, open_end, plan_in
+from proxy.dialog.cseq_shift import take_number
+from proxy.dialog.deadlines import (
+    Intervals,
+    Ping,
+    end_due,
+    has_waited,
+    next_due,
+    pings_due,
+    presume_ack,
+)
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.due import Intervals, Ping, end_due, has_waited, next_due, pings_due, presume_ack
-from proxy.dialog.joint import CALLING, End, is_own_leg, is_there, open_end, plan_in
-from proxy.dialog.numbering import take_number
+from proxy.dialog.local_requests import HEADER_LINES, Content, Way, request_within, way_to
 from proxy.dialog.session_timers import note_refresh, timers_of
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.tracker import Tracker
-from proxy.dialog.within import HEADER_LINES, Content, Way, request_within, way_to
 from proxy.errors import BadMessage
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.gateways.failover import Gateways

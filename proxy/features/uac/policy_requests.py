@@ -16,7 +16,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.next_hop.flows import reachable
 from proxy.core.pending import LATE, Pending
 from proxy.core.targets import is_private
-from proxy.dialog.within import HEADER_LINES, MAX_FORWARDS
+from proxy.dialog.local_requests import HEADER_LINES, MAX_FORWARDS
 from proxy.errors import BadMessage
 from proxy.features.policy_tools.toolbox import Toolbox
 from proxy.features.toll_fraud.destinations import own_request_may_reach_binding

@@ -26,8 +26,8 @@ from proxy.cluster.messages import (
     SyncAsk,
     Welcome,
 )
+from proxy.cluster.peer_status import standing
 from proxy.cluster.settings import Pace
-from proxy.cluster.standing import standing
 from proxy.cluster.status import clusterer_list_cap
 from proxy.errors import TableFull
 from proxy.limits import bounds

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from proxy.cluster import digests
 from proxy.cluster.digests import BUCKETS, Digests
-from proxy.cluster.stamps import Stamps
+from proxy.cluster.fingerprints import Stamps
 from proxy.shm.mixing import fnv1a, fnv1a_part, mix
 
 STAMPS = st.integers(0, 2**64 - 1)

@@ -11,7 +11,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.cluster.digests import BUCKETS
-from proxy.cluster.division import Need
 from proxy.cluster.frames import (
     HEADER_BYTES,
     Frame,
@@ -31,7 +30,8 @@ from proxy.cluster.messages import (
     Welcome,
     question_of,
 )
-from proxy.cluster.place_messages import Allotted, Allotting, PlacesTold, ToldPlaces
+from proxy.cluster.quota_division import Need
+from proxy.cluster.quota_messages import Allotted, Allotting, PlacesTold, ToldPlaces
 from proxy.errors import BadFrame
 from proxy.limits import bounds
 

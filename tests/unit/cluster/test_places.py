@@ -7,11 +7,11 @@ from collections.abc import Callable
 
 import pytest
 
-from proxy.cluster.allotment import PeerState
-from proxy.cluster.division import Need, allot, divide
 from proxy.cluster.frames import Frame, decode, encode
 from proxy.cluster.messages import FrameKind
-from proxy.cluster.place_messages import Allotted, Allotting, PlacesTold, ToldPlaces
+from proxy.cluster.quota_division import Need, allot, divide
+from proxy.cluster.quota_leader import PeerState
+from proxy.cluster.quota_messages import Allotted, Allotting, PlacesTold, ToldPlaces
 from proxy.cluster.settings import Pace
 from proxy.limits.bounds import COUNTS_PER_FRAME, GATEWAYS
 from tests.simulation.trunk import LIMITS, SimulatedPlaces

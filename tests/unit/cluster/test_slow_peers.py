@@ -6,8 +6,8 @@ from collections import deque
 
 import pytest
 
+from proxy.cluster.peer_status import COMPLETE, standing
 from proxy.cluster.settings import Pace
-from proxy.cluster.standing import COMPLETE, standing
 from tests.unit.cluster.trio import Trio
 
 STEP_MS = 50

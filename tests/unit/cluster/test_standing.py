@@ -7,7 +7,7 @@ from typing import Any
 from proxy.cluster import status
 from proxy.cluster.backlog import Backlog
 from proxy.cluster.messages import FrameKind
-from proxy.cluster.standing import missing
+from proxy.cluster.peer_status import missing
 from proxy.shm import table_ids
 from tests.unit.cluster.trio import Trio
 

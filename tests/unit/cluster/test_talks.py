@@ -28,8 +28,8 @@ from proxy.cluster.messages import (
     SyncAck,
     Welcome,
 )
-from proxy.cluster.place_messages import Allotting, PlacesTold
-from proxy.cluster.standing import standing
+from proxy.cluster.peer_status import standing
+from proxy.cluster.quota_messages import Allotting, PlacesTold
 from tests.recorded import recorded, sections
 from tests.simulation.store import DESTINATIONS
 from tests.simulation.trunk import SimulatedPlaces

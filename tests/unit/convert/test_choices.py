@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.convert.test_conversion import ROUTE, made_of
 from tests.unit.convert.test_same_effect import GATEWAY, call, kit_of
-from workers.convert.choices import GOES_ON, NOT_ASKED, TOO_EARLY
+from workers.convert.gateway_selection import GOES_ON, NOT_ASKED, TOO_EARLY
 
 
 def test_an_answer_whose_status_is_a_variable_may_be_followed_by_another(tmp_path):

@@ -10,7 +10,7 @@ import pytest
 
 from proxy.errors import SipherdError
 from tests.unit.convert.test_conversion import ROUTE, body, made_of
-from workers.convert import command, preprocessor, reading, rehearsal
+from workers.convert import command, generated_tests, preprocessor, reading
 from workers.convert.code import BOOL, COMPARED, Code, both, either, opposite, quoted, raw, split
 from workers.convert.layout import Fork, Line, Writer, wrapped
 from workers.convert.policy import HELPERS, IMPORTS
@@ -277,7 +277,7 @@ def test_the_tests_of_a_policy_call_its_first_domain_or_address(tmp_path, head, 
 def test_the_tests_of_a_policy_have_gateways_like_those_of_its_tables(tmp_path):
     lines = 'if ($rU == "100") ds_select_domain(2, 4); else ds_select_domain(1, 4);\nt_relay();'
     made = made_of(tmp_path, ROUTE.format(lines))
-    text = rehearsal.tests_of(tmp_path, made.domain, made.files["routing.py"])
+    text = generated_tests.tests_of(tmp_path, made.domain, made.files["routing.py"])
     assert "keep_uri" not in text
     assert '"192.0.2.50:5060 INVITE sip:bob@192.0.2.50"' in text
     assert '"192.0.2.51:5060 INVITE sip:100@192.0.2.51"' in text

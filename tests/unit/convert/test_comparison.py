@@ -28,7 +28,16 @@ from workers.convert import command, comparison, stage
 from workers.convert.comparison import _example, _old, _plan, _run, _tell, compare
 from workers.convert.conversion import convert
 from workers.convert.preprocessor import Preprocessor
-from workers.convert.scenes import BOB, NAMES, PORT, Datagram, Phones, first_line, invites, scenes
+from workers.convert.scenarios import (
+    BOB,
+    NAMES,
+    PORT,
+    Datagram,
+    Phones,
+    first_line,
+    invites,
+    scenes,
+)
 from workers.convert.stage import _last_words, is_message
 
 SCENES = Path(__file__).parent / "scenes.txt"

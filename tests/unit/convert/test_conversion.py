@@ -14,7 +14,7 @@ from workers.convert.reading import decode, lines_of
 from workers.policy_kit import PolicyKit
 from workers.settings.file import load
 from workers.settings.policy_script import compile_script, run_script
-from workers.settings.script_slips import slips_of
+from workers.settings.script_lint import slips_of
 
 OFFICE = Path(__file__).parent / "office.cfg"
 ROUTE = "route{{\n{}\n}}\n"

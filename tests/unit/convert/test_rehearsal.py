@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from tests.unit.convert.test_conversion import ROUTE, made_of
-from workers.convert import rehearsal
+from workers.convert import generated_tests
 
 
 def test_each_set_that_a_policy_names_gets_a_gateway():
     policy = 'relay_to("load_balancer:a-1.b"); relay_to(b"dispatcher:2", "dispatcher:2")'
-    assert rehearsal.gateways_in(policy, {"gateways": {"dispatcher": {"keep_uri": True}}}) == {
+    assert generated_tests.gateways_in(
+        policy, {"gateways": {"dispatcher": {"keep_uri": True}}}
+    ) == {
         "dispatcher:2": {"members": {"gateway-0": {"uri": "sip:192.0.2.50"}}, "keep_uri": True},
         "load_balancer:a-1.b": {"members": {"gateway-1": {"uri": "sip:192.0.2.51"}}},
     }
@@ -17,7 +19,7 @@ def test_each_set_that_a_policy_names_gets_a_gateway():
 def test_a_phone_is_registered_and_what_is_left_open_has_its_place(tmp_path, capsys):
     lines = 'if (!lookup("location")) moon(); t_relay();'
     policy = made_of(tmp_path, ROUTE.format(lines), "old-one.cfg").files["routing.py"]
-    text = rehearsal.tests_of(tmp_path, "127.0.0.1", policy)
+    text = generated_tests.tests_of(tmp_path, "127.0.0.1", policy)
     tests = dict(each.split("() -> None:", 1) for each in text.split("def test_")[1:])
     assert "192.0.2.2:5060 INVITE" in tests["a_call_to_a_phone"]
     assert "# old-one.cfg:2 is not converted" in tests["a_call_to_nobody"]

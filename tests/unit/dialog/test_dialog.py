@@ -13,9 +13,8 @@ import pytest
 
 from proxy.dialog import layout
 from proxy.dialog import layout as at
-from proxy.dialog.decoded import DialogRecord, Leg, encode
-from proxy.dialog.dialog import Dialog
-from proxy.dialog.due import (
+from proxy.dialog.bridge import Joint, Parked, Plan
+from proxy.dialog.deadlines import (
     Intervals,
     Ping,
     end_due,
@@ -25,14 +24,15 @@ from proxy.dialog.due import (
     pings_due,
     presume_ack,
 )
-from proxy.dialog.joint import Joint, Parked, Plan
+from proxy.dialog.decoded import DialogRecord, Leg, encode
+from proxy.dialog.dialog import Dialog
 from proxy.dialog.profiles import Profiles
 from proxy.dialog.record import did_of
+from proxy.dialog.record_checks import is_plausible_record
 from proxy.dialog.replica import is_buried
 from proxy.dialog.route_set import names_target
 from proxy.dialog.rules import DialogRules, flag_bits
 from proxy.dialog.session_timers import SessionTimer, timers_text
-from proxy.dialog.soundness import is_plausible_record
 from proxy.dialog.states import (
     END_WORDS,
     EVENTS,
@@ -42,11 +42,11 @@ from proxy.dialog.states import (
     EndReason,
     flatten,
 )
-from proxy.dialog.steps import description_kept
 from proxy.dialog.store import OWED, TRIED_AT_ONCE, DialogStore
 from proxy.dialog.sweep import Sweep
 from proxy.dialog.tracker import Tracker
-from proxy.dialog.untold import untold_call
+from proxy.dialog.transitions import description_kept
+from proxy.dialog.unreplicated import untold_call
 from proxy.dialog.validation import Validity, validate
 from proxy.errors import Dispatched, ProfileUnknown, TableFull
 from proxy.features.dialog_tracking.call_tracker import silence
@@ -59,7 +59,7 @@ from proxy.shm.profile_table import ProfileTable
 from proxy.sip.message import parse
 from proxy.versions.hlc import HybridClock
 from tests.unit.dialog.calling import invite, response, within
-from workers.control.commands.tracked import want_end
+from workers.control.commands.dialog_base import want_end
 
 WALL_MS = 1_700_000_000_000
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 
 from proxy.dialog.decoded import DialogRecord, Leg, encode
-from proxy.dialog.hidden import (
+from proxy.dialog.layout import HEAD, LATER
+from proxy.dialog.record import with_string
+from proxy.dialog.topology_hiding import (
     TO_CALLEE,
     TO_CALLER,
     Hidden,
@@ -17,8 +19,6 @@ from proxy.dialog.hidden import (
     noted,
     with_parameters,
 )
-from proxy.dialog.layout import HEAD, LATER
-from proxy.dialog.record import with_string
 from proxy.shm.named_values import listed, pairs
 
 OURS = b"<sip:192.0.2.100:5060;lr;did=1.2.3>"

@@ -25,8 +25,8 @@ from proxy.dialog.record import (
     with_leg_string,
     with_string,
 )
+from proxy.dialog.record_checks import is_plausible_record
 from proxy.dialog.replica import DialogCodec, buried
-from proxy.dialog.soundness import is_plausible_record
 from proxy.errors import CorruptRecord
 from proxy.limits import bounds
 from proxy.shm.named_values import listed, pairs, value_of

@@ -13,13 +13,13 @@ from hypothesis import strategies as st
 
 from proxy.cluster.store import Horizon
 from proxy.dialog import layout as at
+from proxy.dialog.deadlines import Intervals
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.due import Intervals
 from proxy.dialog.profiles import Profiles
+from proxy.dialog.record_checks import is_plausible, is_plausible_key
 from proxy.dialog.replica import DialogCodec, buried, is_buried
 from proxy.dialog.rules import DialogRules
-from proxy.dialog.soundness import is_plausible, is_plausible_key
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.store import DialogStore, is_abandoned
 from proxy.dialog.sweep import Sweep
@@ -34,7 +34,7 @@ from proxy.shm.words import put_u32
 from proxy.versions.hlc import HybridClock
 from proxy.versions.record_codec import joined
 from tests.unit.dialog.test_dialog import WALL_MS, invite, response
-from workers.control.commands.tracked import want_end
+from workers.control.commands.dialog_base import want_end
 
 FORM = DialogCodec()
 KEY = b"call\0from"

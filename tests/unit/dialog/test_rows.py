@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from proxy.dialog import layout as at
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
-from proxy.dialog.opensips_part import KEPT, joined, split, typed
+from proxy.dialog.opensips_fields import KEPT, joined, split, typed
 from proxy.dialog.rows import (
     ENGAGED,
     RECORD,

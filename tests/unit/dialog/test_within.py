@@ -7,12 +7,12 @@ import random
 import pytest
 
 from proxy.dialog import layout
+from proxy.dialog.bridge import Parked, count_from, heard, is_own_leg, last_sent, names_shown
+from proxy.dialog.cseq_shift import came_as, count_on, sent_as, take_number
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
-from proxy.dialog.joint import Parked, count_from, heard, is_own_leg, last_sent, names_shown
-from proxy.dialog.numbering import came_as, count_on, sent_as, take_number
+from proxy.dialog.local_requests import HEADER_LINES, Content, request_within, way_to
 from proxy.dialog.record import key_of
-from proxy.dialog.soundness import is_plausible_record
-from proxy.dialog.within import HEADER_LINES, Content, request_within, way_to
+from proxy.dialog.record_checks import is_plausible_record
 from proxy.errors import BadMessage
 from proxy.shm.named_values import listed
 from proxy.sip.header_ids import CONTACT, ROUTE

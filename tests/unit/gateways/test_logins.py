@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from proxy.dialog.bridge import End, keep_plan
 from proxy.dialog.decoded import decode
-from proxy.dialog.joint import End, keep_plan
 from proxy.dialog.layout import BYES_OPEN
+from proxy.dialog.local_requests import Content
 from proxy.dialog.profiles import GATEWAY
 from proxy.dialog.states import EndReason
-from proxy.dialog.within import Content
 from proxy.features.b2bua.refer import plan_of
 from proxy.features.gateways.failover import Gateways
 from proxy.features.uac.dialog_requests import END_HEADERS, OwnRequests

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from proxy.gateways.gateway import Gateway, GatewayEntry
-from proxy.gateways.route_book import LONGEST, RouteBook
+from proxy.gateways.route_table import LONGEST, RouteBook
 from proxy.gateways.routes import ALWAYS, BY_WEIGHT, Carrier, Router, Rule, ordered
 
 

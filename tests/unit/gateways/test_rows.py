@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import create_engine
 
 from proxy.gateways.gateway import ASKED_ALWAYS, ASKED_NEVER, Gateway, GatewayEntry
-from proxy.gateways.route_book import LONGEST, RouteBook
+from proxy.gateways.route_table import LONGEST, RouteBook
 from proxy.gateways.routes import Router
 from proxy.limits.bounds import GATEWAY_NAME_BYTES, GATEWAYS
 from proxy.storage.schema import METADATA

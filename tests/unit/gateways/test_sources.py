@@ -16,7 +16,7 @@ from proxy.core.next_hop.locate import Located
 from proxy.features.gateways.addresses import GatewayAddresses
 from proxy.features.gateways.failover import Gateways
 from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet
-from proxy.gateways.route_book import RouteBook
+from proxy.gateways.route_table import RouteBook
 from proxy.gateways.sources import GatewaySources
 from proxy.shm.gateway_table import DISABLED, GatewayTable
 from tests.unit.routing.bench import world

@@ -5,9 +5,9 @@ import pytest
 from proxy.constants import TCP
 from proxy.limits import bounds
 from proxy.registrar.binding import Binding
+from proxy.registrar.history_events import Witness, expired
 from proxy.registrar.layout import SINCE
 from proxy.registrar.lookup import lookup
-from proxy.registrar.witness import Witness, expired
 from proxy.shm.history import Event, EventKind
 from proxy.sip.address import Address, address_by
 from proxy.sip.message import parse

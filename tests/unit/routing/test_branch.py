@@ -7,7 +7,7 @@ from proxy.core.signing.encryption import sealed
 from proxy.core.signing.flow_token import CALLEE, CALLER, flow_token
 from proxy.core.signing.signer import Signer
 from proxy.core.signing.siphash import siphash
-from proxy.dialog.hidden import TO_CALLER, Hidden
+from proxy.dialog.topology_hiding import TO_CALLER, Hidden
 from proxy.features.auth.nonce import Nonces
 from proxy.features.topology_hiding.b2bua_tags import tag_shown
 from proxy.features.topology_hiding.call_ids import call_id_shown

@@ -11,8 +11,8 @@ import pytest
 
 from proxy.constants import TCP, UDP
 from proxy.core.client_request import ClientRequest
+from proxy.dialog.deadlines import Intervals
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.due import Intervals
 from proxy.dialog.layout import BYE_TO_CALLEE, BYE_TO_CALLER, BYES_OPEN
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.gateways.health_check import options

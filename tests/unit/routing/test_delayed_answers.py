@@ -11,7 +11,7 @@ from proxy.features.sql_location.delayed_responses import DelayedAnswers
 from proxy.limits.counters import STORAGE_PARKED, STORAGE_PARKED_LATE, STORAGE_PARKED_REFUSED
 from proxy.registrar.binding import Binding, encode
 from proxy.shm.page import Page
-from proxy.storage.refusals import REMEMBERED, RefusalLog, Refusals, mark_of
+from proxy.storage.rejected_writes import REMEMBERED, RefusalLog, Refusals, mark_of
 from proxy.versions.hlc import HybridClock
 
 READER = 0

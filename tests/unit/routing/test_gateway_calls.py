@@ -26,7 +26,7 @@ from tests.unit.gateways.test_logins import (
     said,
 )
 from tests.unit.routing.bench import with_policy
-from workers.clusterer.places import FOR_EVER, OTHERS
+from workers.clusterer.gateway_quotas import FOR_EVER, OTHERS
 from workers.testing import fake_worker
 from workers.testing.fake_worker import Sent
 from workers.testing.policy_kit import PolicyKit

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.joint import End
+from proxy.dialog.bridge import End
 from proxy.features.topology_hiding.session_timers import note_told, wanted, without_timer
 from proxy.limits.bounds import DIALOG_SDP_BYTES
 from proxy.sip.header_ids import (

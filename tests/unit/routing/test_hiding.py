@@ -6,7 +6,7 @@ import pytest
 
 from proxy.core.signing.encryption import opened, sealed
 from proxy.core.signing.signer import Signer
-from proxy.dialog.hidden import TO_CALLEE, TO_CALLER, Hidden
+from proxy.dialog.topology_hiding import TO_CALLEE, TO_CALLER, Hidden
 from proxy.errors import BadMessage
 from proxy.features.topology_hiding.b2bua_tags import (
     call_meant,

@@ -6,7 +6,7 @@ import pytest
 
 from proxy.features.blf.notify import FIRST, Notifying
 from proxy.registrar.binding import Binding
-from proxy.subscriptions.notice import Notice
+from proxy.subscriptions.notification import Notice
 from proxy.subscriptions.subscriptions import EVENT, TAG, WATCHED, WATCHER
 from tests.scenarios.flow import Flow
 

@@ -42,7 +42,7 @@ from proxy.limits.bounds import (
     SQL_VALUE_BYTES,
     SQL_VALUES,
 )
-from proxy.storage.kinds import Fields, Status
+from proxy.storage.queries import Fields, Status
 from tests.scenarios.world import World, address
 from tests.unit.routing.bench import occupy
 from tests.unit.routing.test_policy_faults import raises

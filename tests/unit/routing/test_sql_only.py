@@ -11,7 +11,7 @@ from proxy.constants import reason_phrase
 from proxy.core.pending import LATE, Pending
 from proxy.features.sql_location.sql_only import SqlOnlyClient
 from proxy.registrar.binding import Binding, encode
-from proxy.storage.kinds import Fields, Kind, Status
+from proxy.storage.queries import Fields, Kind, Status
 from tests.scenarios.policies import mute
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import Sent, World, address

@@ -9,12 +9,12 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.core.reject_reasons import LONGEST
+from proxy.dialog.deadlines import OPTIONS_PING
 from proxy.dialog.decoded import DialogRecord, decode
-from proxy.dialog.due import OPTIONS_PING
 from proxy.dialog.layout import BYE_TO_CALLEE, LEG_ELSEWHERE
+from proxy.dialog.local_requests import Content
 from proxy.dialog.rules import DialogRules
 from proxy.dialog.states import DialogState, EndReason
-from proxy.dialog.within import Content
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.uac.dialog_requests import END_HEADERS
 from proxy.shm.cluster_page import ClusterPage

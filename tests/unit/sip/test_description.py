@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.sip.description import description_of, read_description, with_description
 from proxy.sip.message import parse
+from proxy.sip.sdp import description_of, read_description, with_description
 
 SDP = (
     b"v=0\r\no=- 1 1 IN IP4 10.0.0.1\r\ns=-\r\nc=IN IP4 10.0.0.1\r\nt=0 0\r\na=sendonly\r\n"

@@ -6,7 +6,7 @@ from proxy.constants import TCP
 from proxy.errors import BadMessage
 from proxy.sip.address import Address, address_by
 from proxy.sip.message import parse
-from proxy.sip.refusal import refusal, refusal_address
+from proxy.sip.parse_error_response import refusal, refusal_address
 from tests.unit.sip.samples import INVITE, REGISTER, RESPONSE
 
 SOURCE = Address.parse(b"198.51.100.7", 40000)

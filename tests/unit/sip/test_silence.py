@@ -3,8 +3,8 @@
 import pytest
 
 from proxy.sip.address import address_of
-from proxy.sip.description import parse_description
-from proxy.sip.silence import silence
+from proxy.sip.placeholder_sdp import silence
+from proxy.sip.sdp import parse_description
 
 HERE = address_of(b"192.0.2.1", 5060)
 OFFER = (

@@ -18,8 +18,8 @@ from proxy.shm.location_table import LocationTable
 from proxy.sip.address import Address
 from proxy.sip.message import parse
 from proxy.versions.hlc import HybridClock
-from workers.storage.followed_table import FollowedTable
-from workers.storage.reachable import Unavailable
+from workers.storage.circuit_breaker import Unavailable
+from workers.storage.mirrored_table import FollowedTable
 
 USERS = [f"u{number}" for number in range(4)]
 REGISTER = (

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.storage.kinds import (
+from proxy.storage.backends import product_of
+from proxy.storage.queries import (
     Kind,
     Part,
     Status,
@@ -15,7 +16,6 @@ from proxy.storage.kinds import (
     encode_question,
     field_of,
 )
-from proxy.storage.products import product_of
 from proxy.storage.status import settled
 
 RELEASED = """

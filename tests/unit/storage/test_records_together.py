@@ -10,7 +10,7 @@ from proxy.registrar.layout import REMOVED
 from tests.unit.storage.sharing import Node
 from tests.unit.storage.test_shared_records import ALICE, MemoryStore, Server, contact, put
 from workers.storage.documents import record_in
-from workers.storage.shared_records import SharedRecords
+from workers.storage.key_value_mirror import SharedRecords
 
 BOB, CAROL = b"bob@example.com", b"carol@example.com"
 
@@ -70,7 +70,7 @@ def test_a_later_state_that_has_run_out_ends_a_contact(node, server):
 def test_a_new_store_is_told_the_whole_table_and_removals_count_as_no_phones(
     node, server, monkeypatch
 ):
-    monkeypatch.setattr("workers.storage.followed_table.BATCH", 1)
+    monkeypatch.setattr("workers.storage.mirrored_table.BATCH", 1)
     for number in range(9):
         keep(node, b"u%d" % number, 50)
     put(server, contact(b"a", 9, -1, REMOVED)), node.mirror.hear()

@@ -16,7 +16,7 @@ from proxy.registrar.binding import Binding, encode
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.contact_id import MASK, contact_id, contact_ids, former_id
 from proxy.registrar.layout import BEHIND_NAT, REMOVED
-from proxy.registrar.opensips_part import NOTHING, KeptParts, kept_of
+from proxy.registrar.opensips_fields import NOTHING, KeptParts, kept_of
 from proxy.registrar.row_differences import (
     IN_DOUBT,
     Difference,
@@ -41,7 +41,7 @@ from proxy.registrar.rows import (
 from proxy.registrar.tombstones import all_of_them, tombstone_of
 from proxy.shm.location_table import LocationTable
 from proxy.shm.opensips_hash import opensips_hash
-from proxy.storage.kinds import (
+from proxy.storage.queries import (
     Part,
     StorageQuery,
     decode_part,

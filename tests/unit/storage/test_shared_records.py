@@ -23,11 +23,11 @@ from proxy.registrar.layout import REMOVED
 from proxy.shm.process_table import ProcessTable
 from tests.unit.storage.sharing import LOG, NO_ROOM, USERS, Network, Node
 from tests.unit.workers.conftest import lines, log, tokyo  # noqa: F401
-from workers.storage import record_store, shared_records
+from workers.storage import key_value_mirror, record_store
+from workers.storage.circuit_breaker import Unavailable
 from workers.storage.documents import document_of, is_later, record_in, version_in, version_of
-from workers.storage.reachable import Unavailable
+from workers.storage.key_value_mirror import SharedGroup, SharedRecords
 from workers.storage.record_store import CONNECT_S, News, RecordStore, Replacement
-from workers.storage.shared_records import SharedGroup, SharedRecords
 
 STEPS = 60
 ALICE = b"alice@example.com"
@@ -340,7 +340,7 @@ def test_who_cannot_take_a_contact_just_now_removes_it_from_nowhere(make_network
 def test_many_records_go_in_parts_that_are_counted_and_are_signs_of_life(
     make_network, server, monkeypatch
 ):
-    monkeypatch.setattr(shared_records, "AT_ONCE", 2)
+    monkeypatch.setattr(key_value_mirror, "AT_ONCE", 2)
     network = make_network(through=False)
     network.settle()
     one, other = network.nodes
@@ -408,22 +408,22 @@ def test_who_always_loses_against_others_leaves_it_for_the_next_turn(make_networ
         network.register(node, user, True, "<sip:a@192.0.2.7>")
     node.database.replace = lambda changes: {each.aor: b"" for each in changes}
     assert (node.write(), [*node.mirror.pending]) == (False, [ALICE, b"bob@example.com"])
-    assert node.database.repeated == 2 * shared_records.ROUNDS
+    assert node.database.repeated == 2 * key_value_mirror.ROUNDS
 
 
 def test_a_phone_that_registers_while_a_document_is_merged_is_not_lost(make_network, monkeypatch):
-    network, commit = make_network(), shared_records.commit_record
+    network, commit = make_network(), key_value_mirror.commit_record
     one, other = network.nodes
     network.settle()
     network.through = False
 
     def come_between(*change: Any) -> bool:
-        monkeypatch.setattr(shared_records, "commit_record", commit)
+        monkeypatch.setattr(key_value_mirror, "commit_record", commit)
         network.register(other, "u0", True, "<sip:here@192.0.2.7>")
         return commit(*change)
 
     network.register(one, "u0", True, "<sip:there@192.0.2.7>"), one.write()
-    monkeypatch.setattr(shared_records, "commit_record", come_between)
+    monkeypatch.setattr(key_value_mirror, "commit_record", come_between)
     other.mirror.hear()
     found = {each.contact for each in decode(other.table.snapshot(b"u0@example.com")[0])}
     assert found == {b"sip:here@192.0.2.7", b"sip:there@192.0.2.7"}

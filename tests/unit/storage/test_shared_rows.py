@@ -15,14 +15,14 @@ from sqlalchemy import text
 
 from proxy.registrar.binding import Binding
 from proxy.registrar.rows import OURS
-from proxy.storage.refusals import mark_of
+from proxy.storage.rejected_writes import mark_of
 from proxy.storage.statements import HIGHEST
 from tests.unit.storage.sharing import LOG, NO_ROOM, USERS, Connect, Network, Node
+from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import Database
 from workers.storage.dialog_mirror import DialogMirror
 from workers.storage.location_mirror import LocationMirror
 from workers.storage.mirror import CommitGroup
-from workers.storage.reachable import Unavailable
 from workers.storage.setup import create
 
 STEPS = 40

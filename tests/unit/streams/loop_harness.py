@@ -22,10 +22,10 @@ from workers.runtime.mailbox import Mailbox
 from workers.settings.certificates import Certificates
 from workers.settings.streams import StreamSettings, TlsSettings
 from workers.settings.value_types import Endpoint
-from workers.streams.delivery import Delivery
 from workers.streams.event_loop import StreamLoop
-from workers.streams.greeting import Greeter
+from workers.streams.handshake import Greeter
 from workers.streams.socket_calls import events_of
+from workers.streams.worker_dispatch import Delivery
 from workers.system.stream_listeners import StreamListener, open_socket
 
 UNSENT = bytes([InternalMessage.UNSENT])

@@ -14,7 +14,7 @@ from proxy.limits.bounds import DATAGRAM_BYTES
 from proxy.sip.message import parse
 from proxy.sip.scanner import call_id_hash
 from proxy.streams.framing import PING, Framer
-from proxy.streams.head import head_of, pair_of, with_length
+from proxy.streams.header_scan import head_of, pair_of, with_length
 from tests.torture.test_torture import CASES
 
 HEAD = (

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from proxy.streams.head import head_of, pair_of
-from proxy.streams.repetition import LAST_S, Repetition
+from proxy.streams.header_scan import head_of, pair_of
+from proxy.streams.retransmission import LAST_S, Repetition
 from proxy.transaction.timers import Timers
 
 

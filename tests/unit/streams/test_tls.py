@@ -23,7 +23,7 @@ from tests.unit.streams.test_event_loop import ANSWER, REQUEST
 from workers.settings.certificates import CertificateError, Certificates
 from workers.settings.streams import CertificatePair, TlsSettings
 from workers.streams.connection import Connection, Owner
-from workers.streams.greeting import Greeter
+from workers.streams.handshake import Greeter
 from workers.streams.tls import TlsLayer
 
 HERE = ("127.0.0.1", 0)

@@ -13,7 +13,7 @@ from proxy.constants import WS
 from proxy.limits.counters import STREAMS_UNREADABLE
 from tests.unit.streams.loop_harness import Harness, again, harness
 from tests.unit.streams.test_event_loop import ANSWER, REQUEST
-from workers.streams.upgrade import WebSocketUpgrade
+from workers.streams.websocket_upgrade import WebSocketUpgrade
 
 
 class Browser:

@@ -15,7 +15,7 @@ from proxy.shm.table_ids import DIALOGS, LOCATION, SUBSCRIPTIONS
 from proxy.sip.header_ids import CONTACT, EVENT, SUBSCRIPTION_STATE
 from proxy.sip.headers import parse_contacts
 from proxy.sip.message import Message
-from proxy.subscriptions.notice import Notice
+from proxy.subscriptions.notification import Notice
 from proxy.subscriptions.notifier import Notifier
 from proxy.subscriptions.subscriptions import watched_in
 from proxy.subscriptions.user_calls import UserCalls

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.registrar.binding import Binding
 from proxy.subscriptions.documents import dialog_of, document, party
-from proxy.subscriptions.notice import Notice
+from proxy.subscriptions.notification import Notice
 from proxy.subscriptions.subscriptions import EVENT, TAG, WATCHED, WATCHER, name_of
 from proxy.subscriptions.user_calls import Part
 

@@ -6,7 +6,7 @@ import pytest
 
 from proxy.errors import ShmError
 from proxy.shm.event_file import SMALLEST
-from proxy.tracing.kept_messages import KeptMessage, KeptMessages
+from proxy.tracing.message_store import KeptMessage, KeptMessages
 
 
 def test_the_last_messages_of_a_call_until_they_are_old():

@@ -19,7 +19,7 @@ from proxy.features.auth.result_cache import ABSENT, FOUND, AnswerCache
 from proxy.features.auth.user_queries import subscriber_key
 from proxy.features.policy_tools.toolbox import Toolbox
 from proxy.limits.counters import LOCK_TIMEOUTS
-from proxy.storage.kinds import Kind, Status
+from proxy.storage.queries import Kind, Status
 from tests.scenarios.world import World
 from tests.shm.shm_family import run
 from workers.control.commands import Commands

@@ -34,8 +34,8 @@ from workers.runtime.mailbox import Mailbox
 from workers.settings.certificates import Certificates
 from workers.settings.streams import TlsSettings
 from workers.settings.value_types import Endpoint
-from workers.streams.delivery import Delivery
 from workers.streams.process import StreamsProcess, files_changed, run
+from workers.streams.worker_dispatch import Delivery
 from workers.system.stream_listeners import StreamListener, open_socket
 from workers.tables.shared_files import inbox_file, kept_file
 from workers.tables.streams import TICKET_KEY_BYTES, StreamTables

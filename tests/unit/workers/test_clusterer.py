@@ -40,15 +40,15 @@ from proxy.shm.in_parts import in_parts
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.script_records import ScriptRecords
 from proxy.shm.table_ids import DESTINATIONS, DIALOGS, LOCATION, SCRIPTS
-from proxy.storage.kinds import decode_question
+from proxy.storage.queries import decode_question
 from proxy.versions.hlc import HybridClock
 from tests.unit.workers.test_gateways import SETS
 from tests.unit.workers.test_gateways import did as call_of
 from workers.clusterer import messengers, saved_state
 from workers.clusterer.bus import QUEUED
+from workers.clusterer.gateway_quotas import UNLIMITED, GatewayPlaces, Survey
 from workers.clusterer.nodes import configured
 from workers.clusterer.operator_commands import ANSWERS, OperatorCommands
-from workers.clusterer.places import UNLIMITED, GatewayPlaces, Survey
 from workers.clusterer.process import ClustererProcess
 from workers.clusterer.replicated import dialog_adapter, open_store, script_adapter
 from workers.clusterer.report import SETTLING_MS, WARN_AGAIN_MS, ClusterReport

@@ -27,7 +27,7 @@ from proxy.shm.changes import READERS
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.table_ids import LOCATION, READER_CLUSTER, READER_STORAGE
-from proxy.storage.kinds import Kind, Part, Status, StorageQuery, decode_question, encode_part
+from proxy.storage.queries import Kind, Part, Status, StorageQuery, decode_question, encode_part
 from proxy.versions.hlc import HybridClock
 from tests.simulation.store import MemoryStore
 from tests.unit.cluster.test_talks import saying

@@ -14,9 +14,9 @@ from workers.cli import start
 from workers.cli.roles import child_specs
 from workers.settings import extras
 from workers.settings.file import load
-from workers.settings.live import fixed, moved
 from workers.settings.node import ListenSettings
 from workers.settings.push import PushSettings
+from workers.settings.reloadable import fixed, moved
 from workers.settings.routing import default_script
 from workers.settings.sections import Config
 from workers.settings.toml_file import runtime_dir

@@ -29,10 +29,10 @@ from workers.control.forks import Forks
 from workers.control.process import LINE_BYTES, ControlEndpoint
 from workers.runtime.logs import Log
 from workers.settings.value_types import Endpoint
-from workers.streams.delivery import Delivery
 from workers.streams.process import StreamsProcess
+from workers.streams.worker_dispatch import Delivery
 from workers.system.stream_listeners import StreamListener
-from workers.tables.folder import CONTROL_SOCKET
+from workers.tables.runtime_dir import CONTROL_SOCKET
 
 LIMIT = 100
 LONGEST = b"x" * LIMIT + b"\n"

@@ -17,12 +17,12 @@ from proxy.errors import SipherdError
 from proxy.registrar.rows import OURS
 from proxy.shm.opensips_hash import opensips_hash
 from proxy.storage import schema
-from proxy.storage.kinds import decode_question
+from proxy.storage.queries import decode_question
 from tests.storage.test_stored_dialogs import opensips_row
 from workers.control.commands import Commands, storage
 from workers.control.commands.command import CommandError
 from workers.settings.sections import Config
-from workers.storage.opensips_habits import habits
+from workers.storage.opensips_differences import habits
 from workers.storage.redis_store import faults_in
 from workers.storage.setup import LONG_TEXT, _unfit, check, create, read_listing, upgrade
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from proxy.shm.table_ids import READER_STORAGE
-from proxy.storage.kinds import Fields, Part, Status, decode_question, encode_part
+from proxy.storage.queries import Fields, Part, Status, decode_question, encode_part
 from workers.clusterer.database_nodes import LOOK_MS, PATIENCE_MS, DatabaseNodes
 from workers.clusterer.nodes import NOT_STORED, ClusterNode, from_rows, silence_ms
 from workers.runtime.internal_messages import InternalMessage

@@ -9,17 +9,17 @@ import pytest
 
 from proxy.constants import INTERNAL_LISTENER
 from proxy.dialog import layout as at
+from proxy.dialog.bridge import End, Plan, joint_in, leave_open
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.hidden import BETWEEN
-from proxy.dialog.joint import End, Plan, joint_in, leave_open
 from proxy.dialog.record import key_of, units_of
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
+from proxy.dialog.topology_hiding import BETWEEN
 from proxy.limits.counters import PROCESSED_DIALOGS
 from proxy.shm.named_values import listed
 from proxy.versions.hlc import HybridClock
 from tests.unit.dialog.calling import invite
-from workers.control.commands import Commands, tracked
+from workers.control.commands import Commands, dialog_base
 from workers.control.commands.b2b import BRIDGED, BRIDGING, SERVER, party
 from workers.control.commands.command import CommandError
 from workers.runtime.child import Child
@@ -186,14 +186,14 @@ def test_the_end_of_a_call_wins_over_what_its_node_has_said_by_a_fast_clock(desk
 
 def test_a_call_that_its_node_changes_meanwhile_is_ended_all_the_same(desk, monkeypatch):
     desk.add(b"dora", 4, DialogState.EARLY, 9)
-    call, want_end = desk.record(b"dora"), tracked.want_end
+    call, want_end = desk.record(b"dora"), dialog_base.want_end
 
     def overtaken(record: DialogRecord, now: int) -> bool:
-        monkeypatch.setattr(tracked, "want_end", want_end)
+        monkeypatch.setattr(dialog_base, "want_end", want_end)
         assert desk.table.commit(call.key, desk.table.snapshot(call.key)[1], encode(call), 2**31, 0)
         return want_end(record, now)
 
-    monkeypatch.setattr(tracked, "want_end", overtaken)
+    monkeypatch.setattr(dialog_base, "want_end", overtaken)
     assert desk.ask("dlg_end_dlg", dialog_id="call-dora") == "OK"
     assert desk.record(b"dora").flags & at.END_WANTED
 

@@ -15,8 +15,8 @@ import pytest
 
 from proxy.constants import INTERNAL_LISTENER
 from proxy.dialog.call_detail import call_detail
+from proxy.dialog.deadlines import BYE_PATIENCE_S, MEDIA_PATIENCE_S
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.due import BYE_PATIENCE_S, MEDIA_PATIENCE_S
 from proxy.dialog.layout import AS_OPENSIPS, BYES_OPEN, MEDIA
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits import counters
@@ -39,7 +39,7 @@ from workers.runtime.mailbox import Mailbox
 from workers.settings.cluster import ClusterSettings
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
-from workers.tables.folder import DAY
+from workers.tables.runtime_dir import DAY
 from workers.timekeeper.day import DayKeeper
 from workers.timekeeper.dialogs import CdrFile, DialogKeeper, Lifetimes, dids_at_end
 from workers.timekeeper.history import HistoryKeeper
@@ -98,7 +98,7 @@ def node(child: Child) -> Node:
 
 
 def test_ended_calls_are_written_and_then_forgotten(node, lines, monkeypatch):
-    monkeypatch.setattr("workers.timekeeper.rest.BUCKETS", 1)  # as in a table of many
+    monkeypatch.setattr("workers.timekeeper.sweep_schedule.BUCKETS", 1)  # as in a table of many
     synced: list[tuple[int, int]] = []  # bytes, and calls in the table
     monkeypatch.setattr(
         os, "fdatasync", lambda fd: synced.append((os.fstat(fd).st_size, node.table.count))

@@ -22,10 +22,10 @@ from tests.unit.workers.test_location_mirror import execute, look_again
 from tests.unit.workers.test_row_sharing import empty_database
 from workers.runtime.child import Child
 from workers.settings.sections import Config
+from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import Database
 from workers.storage.dialog_mirror import DialogMirror
 from workers.storage.mirror import version_at
-from workers.storage.reachable import Unavailable
 
 UP = DialogState.CONFIRMED
 STARTED = -100

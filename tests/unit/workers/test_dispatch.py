@@ -26,7 +26,7 @@ from workers.runtime.internal_messages import (
     send_to_owner,
     tell_workers,
 )
-from workers.streams.delivery import Delivery
+from workers.streams.worker_dispatch import Delivery
 from workers.tables.shared_files import inbox_file, kept_file
 from workers.udp.dispatch import Dispatch, Predecessor
 from workers.udp.draining import DrainingPublisher

@@ -8,7 +8,7 @@ from typing import Any
 import orjson
 import pytest
 
-from proxy.dialog.due import Intervals
+from proxy.dialog.deadlines import Intervals
 from proxy.features.auth.authentication import AuthenticationRules
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.limits.algorithms import RED, SBT
@@ -36,7 +36,7 @@ from workers.settings.sections import Config
 from workers.settings.streams import possible_connections
 from workers.storage.mirror import default_domain, home_left_out
 from workers.storage.process import schedule_of
-from workers.streams.greeting import Greeter
+from workers.streams.handshake import Greeter
 from workers.streams.process import bounds_of
 from workers.supervisor.resources import LogOutput
 from workers.tables.cluster import find_cluster_page
@@ -45,10 +45,10 @@ from workers.tables.limits import declare_pipes, timing_of
 from workers.tables.shared_files import open_tables
 from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS, answers_of
 from workers.udp import authentication
+from workers.udp.anycast import siblings_of
 from workers.udp.authentication import nonces_of
 from workers.udp.process import homes_of, parking_of, resolver_of
 from workers.udp.revision import identity_of
-from workers.udp.siblings import siblings_of
 
 GIVEN: dict[str, dict[str, Any]] = {
     "auth": {

@@ -18,7 +18,7 @@ from proxy.cluster.destinations import Destinations
 from proxy.errors import ShmError
 from proxy.gateways import health
 from proxy.shm.gateway_table import DISABLED
-from proxy.storage.kinds import Kind, StorageQuery
+from proxy.storage.queries import Kind, StorageQuery
 from proxy.versions.hlc import HybridClock
 from tests.unit.workers.test_row_sharing import empty_database
 from workers.control.commands import Commands, gateways

@@ -40,7 +40,7 @@ from proxy.shm.page import Page as SharedPage
 from proxy.shm.profile_table import ProfileTable
 from proxy.versions.hlc import HybridClock
 from tests.unit.workers.test_live_settings import with_one
-from workers.clusterer.places import UNLIMITED, GatewayPlaces, Survey
+from workers.clusterer.gateway_quotas import UNLIMITED, GatewayPlaces, Survey
 from workers.control.commands import Commands, gateways
 from workers.control.commands.command import CommandError
 from workers.runtime.child import Child
@@ -50,7 +50,7 @@ from workers.settings.gateways import GatewaySetSettings
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
 from workers.storage.mirror import version_at
-from workers.tables.folder import HISTORY
+from workers.tables.runtime_dir import HISTORY
 from workers.timekeeper import gateways as module
 from workers.timekeeper.gateways import GatewayKeeper
 from workers.timekeeper.history import HistoryKeeper

@@ -58,7 +58,7 @@ from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.system.clocks import wall_ms
-from workers.tables.folder import LOCK, lock_folder
+from workers.tables.runtime_dir import LOCK, lock_folder
 from workers.tables.shared_files import open_tables
 
 NOW = 5_000_000  # monotonic milliseconds

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from proxy.constants import TLS
-from proxy.dialog import refusers
+from proxy.dialog import rejection_sources
 from proxy.dialog.decoded import DialogRecord, decode, encode
 from proxy.dialog.ended_call import event_of, keep_answered
 from proxy.dialog.layout import BYES_OPEN, WRITTEN
@@ -32,10 +32,10 @@ from proxy.shm.profile_table import ProfileTable
 from proxy.versions.hlc import HybridClock
 from workers.control.commands import Commands
 from workers.control.commands.command import CommandError
-from workers.control.sentences import PLAIN, clock, refusal, sentence
+from workers.control.event_text import PLAIN, clock, refusal, sentence
 from workers.runtime.day_samples import samples_in
 from workers.runtime.mailbox import Mailbox
-from workers.tables.folder import DAY, HISTORY
+from workers.tables.runtime_dir import DAY, HISTORY
 from workers.tables.streams import StreamTables
 from workers.timekeeper.event_files import open_events
 from workers.timekeeper.history import HistoryKeeper, expired_in
@@ -62,7 +62,7 @@ def test_an_expired_phone_explains_why_it_was_not_reached(child, keeper):
     contact = {"contact": "sip:4930222@203.0.113.9:40001", "expires": 60}
     commands.call("ul_add", {"table_name": "location", "aor": BOB.decode(), **contact})
     assert Sweeper(child, keeper).sweep(later) == 1
-    missed = CALL._replace(at_ms=later * 1_000, code=404, refuser=refusers.NO_PHONE)
+    missed = CALL._replace(at_ms=later * 1_000, code=404, refuser=rejection_sources.NO_PHONE)
     keeper.keep(missed)
     keeper.keep(missed._replace(other=b"nobody@example.com", call_id=b"c2@x"))
     keeper.keep(Event(EventKind.UNREGISTERED, later * 1_000 + 9, b"nobody@example.com"))
@@ -77,7 +77,7 @@ def test_an_expired_phone_explains_why_it_was_not_reached(child, keeper):
 
 
 def test_a_phone_is_gone_since_it_has_left_whatever_was_refused_later(child, keeper):
-    missed = CALL._replace(code=404, refuser=refusers.NO_PHONE)
+    missed = CALL._replace(code=404, refuser=rejection_sources.NO_PHONE)
     gone = Event(EventKind.EXPIRED, (NOW - 600) * 1_000, BOB)
     keeper.keep(gone)
     for code in range(400, 420):
@@ -95,14 +95,18 @@ def test_a_phone_that_comes_and_goes_is_gone_since_it_left_last(child, keeper):
     came, went = EventKind.REGISTERED, EventKind.EXPIRED
     for ago, kind in ((1_200, went), (900, came), (600, went), (300, came), (120, went)):
         keeper.keep(Event(kind, (NOW - ago) * 1_000, BOB))
-    keeper.keep(CALL._replace(at_ms=(NOW - 120) * 1_000, code=404, refuser=refusers.NO_PHONE))
+    keeper.keep(
+        CALL._replace(at_ms=(NOW - 120) * 1_000, code=404, refuser=rejection_sources.NO_PHONE)
+    )
     keeper.keep(Event(came, (NOW + 60) * 1_000, BOB))
     assert told(child, "4930111")[0].endswith(f"registered since {clock(NOW - 120)}")
 
 
 def test_a_phone_that_is_away_is_listed_by_what_it_has_done_last(child, keeper):
     for ago, kind in ((900, EventKind.REFUSED), (600, EventKind.EXPIRED), (300, EventKind.REFUSED)):
-        event = Event(kind, (NOW - ago) * 1_000, b"Bob@example.com", refuser=refusers.PASSWORD)
+        event = Event(
+            kind, (NOW - ago) * 1_000, b"Bob@example.com", refuser=rejection_sources.PASSWORD
+        )
         keeper.keep(event._replace(at_ms=event.at_ms - 120_000))
         keeper.keep(event)
         (phone,) = Commands(child).call("phone_list", ["bob"])["Phones"]
@@ -164,7 +168,7 @@ def test_each_contact_runs_out_and_that_of_another_node_when_its_grace_is_over(c
 
 
 def test_each_refuser_has_a_sentence_of_its_own():
-    named = [each + b"x" * each.endswith(b" ") for each in refusers.KINDS]
+    named = [each + b"x" * each.endswith(b" ") for each in rejection_sources.KINDS]
     events = [CALL._replace(code=403, refuser=each) for each in named]
     sentences = {refusal(each._replace(phrase=b"No")) for each in events}
     assert len(sentences) == len(named)
@@ -288,7 +292,9 @@ def test_what_others_tell_waits_for_the_file_while_there_is_room(child, keeper, 
 def test_repetitions_are_told_in_one_sentence(child, keeper):
     wrong = Event(EventKind.REFUSED, NOW * 1_000, ALICE, source=b"203.0.113.8:1", code=401)
     for number in range(212):
-        again = wrong._replace(at_ms=wrong.at_ms + number * 30_000, refuser=refusers.PASSWORD)
+        again = wrong._replace(
+            at_ms=wrong.at_ms + number * 30_000, refuser=rejection_sources.PASSWORD
+        )
         keeper.keep(again)
     (one,) = told(child, "203.0.113.8")
     assert ", 212 times since " in one

@@ -218,9 +218,9 @@ def test_a_button_leads_back_and_a_page_that_fails_says_so(child, monkeypatch):
     assert refused[1] not in (b"\n", b"Conflict\n"), "the command says why"
     assert asked(child, "POST /mi", {}, b" \n")[0] == 400
     assert asked(child, "GET /?" + "a&" * 20, {})[0] == 400, "no form has so many fields"
-    monkeypatch.setattr("workers.control.page.Page.render", lambda *_: 1 / 0)
+    monkeypatch.setattr("workers.control.status_page.Page.render", lambda *_: 1 / 0)
     assert asked(child, "GET /", {}) == (500, b"There is no page now: its process has died.\n")
-    monkeypatch.setattr("workers.control.page.Page.render", lambda *_: signal.pause())
+    monkeypatch.setattr("workers.control.status_page.Page.render", lambda *_: signal.pause())
     monkeypatch.setattr("workers.control.forks.LONGEST_S", 0.0)
     assert asked(child, "GET /", {}) == (500, b"There is no page now: it took too long.\n")
 

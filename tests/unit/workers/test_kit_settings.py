@@ -11,7 +11,7 @@ from proxy.errors import SipherdError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.lookups.http_lookup import PUSH_URL
 from proxy.features.media.anchoring import Anchoring
-from proxy.sip.description import description_of
+from proxy.sip.sdp import description_of
 from workers.policy_kit import PolicyKit
 from workers.testing.policy_kit import as_datagram, credentials
 

@@ -16,7 +16,7 @@ from proxy.shm.row_page import RowPage
 from proxy.shm.table_ids import DIALOGS, LOCATION, READER_NOTIFIER, SCRIPTS
 from proxy.sip.message import parse
 from proxy.sip.scanner import hash_call_id
-from proxy.subscriptions.notice import Notice
+from proxy.subscriptions.notification import Notice
 from proxy.subscriptions.subscriptions import ACCOUNT, EVENT, TAG, WATCHED, WATCHER, name_of
 from proxy.versions.hlc import HybridClock
 from tests.unit.dialog.calling import invite, response

@@ -18,8 +18,8 @@ from proxy.limits.algorithms import RED
 from proxy.limits.source import source_of
 from proxy.sip.digest_algorithms import MD5
 from tests.unit.routing.authenticating import GuardedWorld
-from workers.settings.live import LIVE_SETTINGS
 from workers.settings.policy_script import load_policy
+from workers.settings.reloadable import LIVE_SETTINGS
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.udp.revision import Revision

@@ -24,7 +24,7 @@ from proxy.registrar.layout import REMOVED
 from proxy.registrar.row_differences import NOTHING
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.tombstones import all_of_them, tombstone_of
-from proxy.storage.refusals import mark_of
+from proxy.storage.rejected_writes import mark_of
 from proxy.versions.hlc import HybridClock
 from tests.unit.workers.test_live_settings import with_one
 from tests.unit.workers.test_row_sharing import empty_database
@@ -32,14 +32,14 @@ from workers.runtime.child import Child
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.storage import location_mirror
+from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import BadStatement, Database
 from workers.storage.database_clock import DatabaseClock
-from workers.storage.farewell import say_farewell
-from workers.storage.followed_table import SPARE_NOTES
 from workers.storage.location_mirror import RETRY_S, LocationMirror
 from workers.storage.mirror import CommitGroup, Mirror, default_domain, version_at
-from workers.storage.reachable import Unavailable
+from workers.storage.mirrored_table import SPARE_NOTES
 from workers.storage.row_writer import DELETED
+from workers.storage.shutdown_marker import say_farewell
 
 AOR = b"alice@example.com"
 NOW = int(time.time())
@@ -363,7 +363,7 @@ def test_phones_that_came_and_went_while_the_database_was_away_take_no_memory(mi
 
 def test_a_stripe_is_noted_alone_and_the_table_to_its_end(mirror, monkeypatch):
     table, keys = mirror.table, {b"u%d" % number for number in range(9)}
-    monkeypatch.setattr("workers.storage.followed_table.BATCH", 2)
+    monkeypatch.setattr("workers.storage.mirrored_table.BATCH", 2)
     for key in keys:
         commit_bindings(table, key, 0, [phone(b"sip:a@h")])
     mirror.note_all()

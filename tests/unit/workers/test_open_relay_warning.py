@@ -8,7 +8,7 @@ import pytest
 
 from workers.cli.command_line import check
 from workers.settings.policy_script import load_policy
-from workers.settings.script_calls import ScriptCalls
+from workers.settings.script_analysis import ScriptCalls
 from workers.settings.script_open_relay import find_open_relays
 
 FUNCTIONS = """

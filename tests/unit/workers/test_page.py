@@ -9,19 +9,19 @@ from types import SimpleNamespace
 
 import pytest
 
-from proxy.dialog import refusers
+from proxy.dialog import rejection_sources
 from proxy.gateways import health
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.shm.history import Event, EventKind
-from proxy.tracing.kept_messages import KeptMessage
+from proxy.tracing.message_store import KeptMessage
 from tests.unit.workers.test_live_settings import with_one
 from workers.control.commands import Commands
+from workers.control.event_text import clock, refusal, sentence
 from workers.control.health import Health, HealthStatus
 from workers.control.markup import GAP_S, LINKED, curves, ladder, link, path_of, state_of
-from workers.control.numbers import digits_of, is_meant
-from workers.control.page import Page, press
-from workers.control.sentences import clock, refusal, sentence
+from workers.control.number_matching import digits_of, is_meant
+from workers.control.status_page import Page, press
 from workers.runtime.day_samples import DAY_S, STEP_S, samples_in
 from workers.settings.sections import Config
 from workers.timekeeper.day import DayKeeper
@@ -30,7 +30,7 @@ from workers.timekeeper.history import HistoryKeeper
 NOW = int(time.time())
 ALICE, BOB = b"4930555100@example.com", b"4930111222@example.com"
 CALL = Event(EventKind.CALL, NOW * 1_000, ALICE, BOB, b"203.0.113.8:5060", b"c1@x")
-NORTH = {"refuser": refusers.GATEWAY + b"north", "gateways": b"north", "code": 403}
+NORTH = {"refuser": rejection_sources.GATEWAY + b"north", "gateways": b"north", "code": 403}
 GATEWAYS = {
     "c": {"members": {"north": {"uri": "sip:192.0.2.8"}, "south": {"uri": "sip:192.0.2.9"}}}
 }
@@ -106,7 +106,7 @@ def test_what_is_no_number(written):
 
 
 def test_a_phone_is_found_by_any_way_to_write_its_number(child, keeper):
-    keeper.keep(CALL._replace(code=486, refuser=refusers.PHONE))
+    keeper.keep(CALL._replace(code=486, refuser=rejection_sources.PHONE))
     for written in ("030 555100", "+49 30 555100", "555100", "4930555100"):
         found = words(page(child, q=written))
         assert "4930555100" in found
@@ -125,7 +125,7 @@ def test_a_phone_is_found_by_any_way_to_write_its_number(child, keeper):
 def test_text_of_others_is_no_markup(field, child, keeper):
     """Whatever somebody writes into a message, on any page that tells of it."""
     evil = '"><i>\u202ex'.encode()  # from here on from right to left
-    event = CALL._replace(code=403, refuser=refusers.GATEWAY + b"north", gateways=b"north")
+    event = CALL._replace(code=403, refuser=rejection_sources.GATEWAY + b"north", gateways=b"north")
     keeper.keep(event._replace(**{field: evil}))
     told = CALL._replace(code=403, phrase=evil, call_id=evil, who=evil, other=evil, source=evil)
     for kind in EventKind:
@@ -145,7 +145,7 @@ def test_a_link_asks_for_what_it_names_and_only_what_can_be_asked_for_is_one():
     assert LINKED.address(b"192.0.2.1:7") == link("192.0.2.1", "192.0.2.1:7")
     assert link("c@x") in sentence(CALL._replace(transferred_by=b"c@x"), b"", LINKED)
     assert "<i>" not in sentence(CALL._replace(transferred_by=b"b2b_<i>"), b"", LINKED)
-    assert "<a" not in refusal(CALL._replace(refuser=refusers.LIMIT + b"trunk"), LINKED)
+    assert "<a" not in refusal(CALL._replace(refuser=rejection_sources.LIMIT + b"trunk"), LINKED)
 
 
 def test_a_ladder_shows_whole_messages_as_text_also_those_to_oneself():
@@ -185,7 +185,9 @@ def test_a_gateway_has_its_own_past_and_comes_first_when_it_refuses(child, keepe
     keeper.keep(Event(EventKind.GATEWAY_UP, CALL.at_ms - 1, b"south"))
     for number, name in enumerate((b"south", b"south", b"south", b"southern")):
         refused = CALL._replace(code=500 + number, call_id=b"%d" % number, gateways=name)
-        keeper.keep(refused._replace(at_ms=CALL.at_ms + number, refuser=refusers.GATEWAY + name))
+        keeper.keep(
+            refused._replace(at_ms=CALL.at_ms + number, refuser=rejection_sources.GATEWAY + name)
+        )
     found = words(page(child, q="south"))
     assert re.findall(r"refused: \d+|up again", found) == [
         *(f"refused: {code}" for code in (502, 501, 500)),
@@ -222,9 +224,9 @@ def test_a_number_with_its_country_finds_the_past_of_one_without(child, keeper):
 
 
 def test_failures_of_one_cause_are_one_line_and_the_last_comes_first(child, keeper, monkeypatch):
-    call = CALL._replace(code=403, refuser=refusers.POLICY, phrase=b"No")
+    call = CALL._replace(code=403, refuser=rejection_sources.POLICY, phrase=b"No")
     login = call._replace(kind=EventKind.REFUSED, other=b"")
-    others = {"code": 404, "refuser": refusers.PHONE, "phrase": b"Never"}
+    others = {"code": 404, "refuser": rejection_sources.PHONE, "phrase": b"Never"}
     events = [call._replace(**{name: value}) for name, value in others.items()]
     events += [call, login, login._replace(who=BOB), call._replace(who=BOB, other=ALICE)]
     for number, event in enumerate(events):
@@ -248,7 +250,7 @@ def test_failures_of_one_cause_are_one_line_and_the_last_comes_first(child, keep
     for number, who in enumerate((ALICE, BOB)):  # nobody has refused these
         keeper.keep(CALL._replace(who=who, code=500, call_id=b"x%d" % number))
     assert len(told()) == 8
-    monkeypatch.setattr("workers.control.page.FAILURES", 2)
+    monkeypatch.setattr("workers.control.status_page.FAILURES", 2)
     assert len(told()) == 2
 
 
@@ -264,8 +266,8 @@ def test_a_gateway_is_blamed_for_an_hour_and_with_its_last_words(child, keeper):
 
 def test_a_refused_login_does_not_hide_since_when_a_phone_is_gone(child, keeper):
     keeper.keep(Event(EventKind.EXPIRED, 86_400_000 * 19_000, BOB))
-    keeper.keep(Event(EventKind.REFUSED, CALL.at_ms - 1, BOB, refuser=refusers.PASSWORD))
-    keeper.keep(CALL._replace(code=404, refuser=refusers.NO_PHONE))
+    keeper.keep(Event(EventKind.REFUSED, CALL.at_ms - 1, BOB, refuser=rejection_sources.PASSWORD))
+    keeper.keep(CALL._replace(code=404, refuser=rejection_sources.NO_PHONE))
     assert "no phone is registered since 2022-01-0" in words(page(child, q="c1@x"))
 
 
@@ -307,12 +309,12 @@ def test_failures_of_the_last_day(child, keeper):
 def test_a_gateway_is_not_blamed_for_what_others_refuse(child, keeper, monkeypatch):
     for number in range(3):
         call = CALL._replace(at_ms=CALL.at_ms + number, call_id=b"%d" % number, gateways=b"north")
-        keeper.keep(call._replace(code=500, refuser=refusers.PHONE))
+        keeper.keep(call._replace(code=500, refuser=rejection_sources.PHONE))
     assert "All is well." in page(child)
     for number in range(3):  # one caller, who tries again and again
         keeper.keep(CALL._replace(at_ms=CALL.at_ms + number, call_id=b"again", **NORTH))
     assert "Gateway north refused the last 3 calls" in page(child)
-    monkeypatch.setattr("workers.control.page.LOOKED_AT", 4)
+    monkeypatch.setattr("workers.control.status_page.LOOKED_AT", 4)
     for number in range(4):
         assert "Gateway north refused" in page(child)
         carried = CALL._replace(at_ms=CALL.at_ms + 9 + number, call_id=b"s%d" % number, code=200)
@@ -324,7 +326,7 @@ def test_a_gateway_is_not_blamed_for_what_others_refuse(child, keeper, monkeypat
 def test_refusals_count_between_carried_calls_and_for_an_hour(
     child, keeper, monkeypatch, minutes, is_blamed
 ):
-    monkeypatch.setattr("workers.control.page.LOOKED_AT", 2)
+    monkeypatch.setattr("workers.control.status_page.LOOKED_AT", 2)
     now_ms = int(time.time()) * 1_000
     for ago in (90, 1):
         carried = CALL._replace(code=200, call_id=b"%d" % ago, gateways=b"south")
@@ -334,7 +336,7 @@ def test_refusals_count_between_carried_calls_and_for_an_hour(
 
 
 def test_of_others_the_page_shows_the_most_and_what_an_older_version_tells(child, monkeypatch):
-    monkeypatch.setattr("workers.control.page.VALUES", 1)
+    monkeypatch.setattr("workers.control.status_page.VALUES", 1)
     found = page_by(
         child,
         list_all_profiles={"Profiles": [{"name": "<p>"}]},
@@ -371,7 +373,7 @@ def test_all_that_were_tried_before_the_last_have_refused(child, keeper):
 
 
 def test_one_failure_that_comes_often_hides_no_other(child, keeper, monkeypatch):
-    monkeypatch.setattr("workers.control.page.EVENTS", 1)
+    monkeypatch.setattr("workers.control.status_page.EVENTS", 1)
     for code in (500, 501):
         keeper.keep(CALL._replace(code=code, call_id=b"%d" % code))
     assert words(page(child)).count("ended with 50") == 2
@@ -380,7 +382,7 @@ def test_one_failure_that_comes_often_hides_no_other(child, keeper, monkeypatch)
 def test_of_what_is_much_the_worst_is_shown_and_how_much_more_there_is(child, monkeypatch):
     commands = Commands(child)
     for name in ("GATEWAYS", "PHONES"):
-        monkeypatch.setattr(f"workers.control.page.{name}", 1)
+        monkeypatch.setattr(f"workers.control.status_page.{name}", 1)
     assert commands.call("dr_gw_status", ["south", "0"]) == "OK"
     health.switch(child.tables.gateways, child.tables.gateways.find(b"south"), True, b"x", 1)
     assert "All is well." in page(child), "nobody wants it to be up"

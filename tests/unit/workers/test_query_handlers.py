@@ -21,7 +21,7 @@ from proxy.features.auth.result_cache import FOUND, UNKNOWN
 from proxy.features.auth.user_queries import SubscriberQuestion
 from proxy.shm.inbox import FULL
 from proxy.shm.table_ids import LOCATION
-from proxy.storage.kinds import (
+from proxy.storage.queries import (
     Fields,
     Kind,
     Part,
@@ -44,12 +44,12 @@ from workers.runtime.storage_client import (
 )
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
+from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import BadStatement, Database, UnknownLetters
 from workers.storage.database_set import DatabaseSet
 from workers.storage.query_handlers import QueryHandler, parts
-from workers.storage.reachable import Unavailable
 from workers.storage.setup import create
-from workers.storage.user_groups import CROWD, PAGE, UserGroups
+from workers.storage.subscriber_preload import CROWD, PAGE, UserGroups
 from workers.tables.shared_files import open_tables
 from workers.tables.users import answers_of
 

@@ -24,6 +24,7 @@ from proxy.limits.measures import COLUMNS
 from proxy.shm.process_table import ProcessTable
 from tests.process.process_harness import wait_for
 from workers.storage import database as database_module
+from workers.storage.circuit_breaker import Breaker, Unavailable
 from workers.storage.database import (
     BadStatement,
     Database,
@@ -33,7 +34,6 @@ from workers.storage.database import (
     make_engine,
 )
 from workers.storage.postgresql import MortalConnection
-from workers.storage.reachable import Breaker, Unavailable
 
 
 class Told:

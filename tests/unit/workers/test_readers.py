@@ -12,10 +12,10 @@ import pytest
 from proxy.errors import ShmError
 from workers.cli.command_line import check
 from workers.settings.file import load
-from workers.settings.readers import hidden_from_server, missing_music
+from workers.settings.file_access import hidden_from_server, missing_music
 from workers.settings.sections import Config
 from workers.storage import setup
-from workers.tables.folder import LOCK, lock_folder
+from workers.tables.runtime_dir import LOCK, lock_folder
 
 NOBODY = 65_534
 

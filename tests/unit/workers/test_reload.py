@@ -19,8 +19,8 @@ from workers.runtime.log_levels import LEVELS
 from workers.runtime.reload_outcome import ReloadOutcome
 from workers.runtime.revision import AREA_BYTES, ConfigRevision, RevisionBoard
 from workers.settings.file import load
-from workers.settings.live import LIVE_SETTINGS, changes, fixed, moved
 from workers.settings.policy_script import compile_script
+from workers.settings.reloadable import LIVE_SETTINGS, changes, fixed, moved
 from workers.settings.sections import Config
 from workers.supervisor.process import Changes
 from workers.supervisor.reload import (
@@ -34,9 +34,9 @@ from workers.supervisor.reload import (
 from workers.supervisor.resources import Resources
 from workers.supervisor.slots import FOREVER, Exit, Slot
 from workers.supervisor.systemd import ServiceManager
-from workers.supervisor.trial import NO_MEMORY, SAID_BYTES, be_trial
 from workers.supervisor.upgrade import Upgrade
 from workers.supervisor.upgrade_state import ProgramHistory
+from workers.supervisor.validation import NO_MEMORY, SAID_BYTES, be_trial
 
 OLD = Config()
 NEW = Config.model_validate({"registrar": {"max_contacts": 3}})

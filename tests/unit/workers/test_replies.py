@@ -30,11 +30,11 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from proxy.constants import TCP, TLS
+from proxy.dialog.bridge import Parked
 from proxy.dialog.decoded import DialogRecord, Leg, encode
-from proxy.dialog.joint import Parked
-from proxy.dialog.opensips_part import KEPT
+from proxy.dialog.opensips_fields import KEPT
 from proxy.dialog.record import key_of, units_of
-from proxy.dialog.refusers import PASSWORD
+from proxy.dialog.rejection_sources import PASSWORD
 from proxy.dialog.states import DialogState
 from proxy.features.auth import subscriber
 from proxy.features.auth.result_cache import ABSENT, FOUND, AnswerCache
@@ -56,7 +56,7 @@ from proxy.shm.page import Page as SharedPage
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
 from proxy.sip.address import address_of
 from proxy.sip.digest import ha1s_of
-from proxy.storage.kinds import Kind, decode_question
+from proxy.storage.queries import Kind, decode_question
 from proxy.subscriptions.subscriptions import EVENT, WATCHER, name_of
 from proxy.versions.hlc import HybridClock
 from tests.recorded import recorded, sections
@@ -66,7 +66,7 @@ from workers.control.commands import Commands, script_tables
 from workers.control.commands.command import CommandError
 from workers.control.health import judge_now, pages_of
 from workers.control.metrics import NodeMetrics
-from workers.control.page import Page, press
+from workers.control.status_page import Page, press
 from workers.runtime.bans import bans_of
 from workers.runtime.child import Child
 from workers.runtime.dialogs import subscriptions_of
@@ -82,7 +82,7 @@ from workers.tables.streams import StreamTables
 from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS
 from workers.timekeeper.history import HistoryKeeper
 from workers.tracer.process import Tracer
-from workers.tracer.trace_memory import TraceMemory
+from workers.tracer.trace_store import TraceMemory
 
 REPLIES = Path(__file__).parent / "replies.txt"
 WIDTH = 140

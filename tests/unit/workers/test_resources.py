@@ -22,9 +22,9 @@ from proxy.sip.scanner import call_id_hash
 from tests.unit.workers.test_sockets import message_with
 from workers.runtime.child import ChildSpec
 from workers.runtime.log_levels import LEVELS
-from workers.settings.live import fixed
 from workers.settings.node import ListenSettings
 from workers.settings.policy_script import compile_script
+from workers.settings.reloadable import fixed
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.supervisor import signals
@@ -37,7 +37,7 @@ from workers.supervisor.systemd import ServiceManager
 from workers.supervisor.upgrade_restore import adopt, adopt_family, state_of
 from workers.supervisor.upgrade_state import UpgradeState, returned
 from workers.system.version import FOLDER, VERSION
-from workers.tables.folder import FolderInUse
+from workers.tables.runtime_dir import FolderInUse
 
 SPECS = [ChildSpec("streams", int), ChildSpec("udp worker", int, count=3, reads_sockets=True)]
 
@@ -64,7 +64,7 @@ def held(config: Config, tmp_path: Path) -> Iterator[Resources]:
 
 
 def test_a_second_start_hears_of_the_running_server_and_not_of_its_addresses(held, monkeypatch):
-    monkeypatch.setattr("workers.tables.folder.LOCK_WAIT_S", 0.0)
+    monkeypatch.setattr("workers.tables.runtime_dir.LOCK_WAIT_S", 0.0)
     with pytest.raises(FolderInUse):
         Resources.open(held.config, held.log_output, ServiceManager(), {})
 

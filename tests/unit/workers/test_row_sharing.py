@@ -20,8 +20,8 @@ import pytest
 
 from proxy.features.auth.result_cache import FOUND
 from proxy.features.auth.user_queries import AliasQuestion, UrisQuestion
-from proxy.storage.kinds import Kind, StorageQuery
 from proxy.storage.provisioned import BUCKETS, bucket_of, number_of
+from proxy.storage.queries import Kind, StorageQuery
 from proxy.storage.row_messages import Answer, decode, encode_answer, encode_root
 from tests.unit.workers.test_live_settings import with_one
 from workers.runtime.child import Child
@@ -31,11 +31,11 @@ from workers.runtime.user_cache import cache_of, kept_under
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.storage import provisioning
+from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import BadStatement
 from workers.storage.provisioned_table import ProvisionedTable
 from workers.storage.provisioning import EVERYBODY, WAITING, Provisioning, RowThread, _traces
-from workers.storage.reachable import Unavailable
-from workers.storage.row_readers import MANY, RowReaders
+from workers.storage.row_caches import MANY, RowReaders
 from workers.storage.row_writer import parts
 from workers.storage.setup import create
 from workers.storage.subscribers import add_user

@@ -13,7 +13,7 @@ from proxy.errors import ConfigError
 from proxy.limits.bounds import SCRIPT_TIMERS
 from workers.settings.file import load
 from workers.settings.policy_script import compile_script, load_policy, run_script
-from workers.settings.script_slips import refuse_forgotten, remarks_on, slips_of
+from workers.settings.script_lint import refuse_forgotten, remarks_on, slips_of
 from workers.settings.sections import Config
 from workers.supervisor.reload import read_revision
 

@@ -18,8 +18,8 @@ from tests.scenarios.flow import Flow
 from tests.scenarios.world import World
 from workers.runtime.anycast_messages import COPY, STRAY, Stray
 from workers.runtime.mailbox import Mailbox
-from workers.udp import siblings
-from workers.udp.siblings import TRACKED, Siblings, siblings_of
+from workers.udp import anycast as siblings
+from workers.udp.anycast import TRACKED, Siblings, siblings_of
 
 PHONE = bytes(16)
 

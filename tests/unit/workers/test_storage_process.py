@@ -42,7 +42,7 @@ from proxy.shm.history import Event, EventKind
 from proxy.shm.table_ids import DIALOGS, LOCATION, READER_STORAGE
 from proxy.sip.address import Address
 from proxy.storage import schema
-from proxy.storage.kinds import (
+from proxy.storage.queries import (
     Fields,
     Kind,
     Part,
@@ -69,18 +69,12 @@ from workers.settings.node import NodeSettings
 from workers.settings.phones import RegistrarSettings
 from workers.settings.registrar_rules import rules_of
 from workers.settings.sections import Config
-from workers.storage import (
-    call_records,
-    database_set,
-    dialog_mirror,
-    process,
-    row_writer,
-    user_groups,
-)
-from workers.storage.call_records import CallRecords
+from workers.storage import cdr_tables as call_records
+from workers.storage import database_set, dialog_mirror, process, row_writer, subscriber_preload
+from workers.storage.cdr_tables import CallRecords
+from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import Database
 from workers.storage.database_set import UNDER_WAY_S
-from workers.storage.farewell import left_since, say_farewell
 from workers.storage.location_mirror import LocationMirror
 from workers.storage.mirror import version_at
 from workers.storage.process import (
@@ -92,8 +86,8 @@ from workers.storage.process import (
     ReadOnlyDatabase,
     StorageProcess,
 )
-from workers.storage.reachable import Unavailable
 from workers.storage.setup import create
+from workers.storage.shutdown_marker import left_since, say_farewell
 from workers.tables.users import DOMAINS
 
 BACK, THROUGH = "single-instance-sql-write-back", "single-instance-sql-write-through"
@@ -593,10 +587,10 @@ def test_it_does_not_sleep_while_there_is_more_than_one_turn_takes(storage, monk
     for module, name, value in (
         (process, "NOTES", 2),
         (process, "QUESTIONS", 4),
-        (user_groups, "CROWD", 6),
-        (user_groups, "PERIOD_S", inf),
-        (user_groups, "PAGE", 1),
-        (user_groups, "_PAGE", user_groups._PAGE.limit(1)),
+        (subscriber_preload, "CROWD", 6),
+        (subscriber_preload, "PERIOD_S", inf),
+        (subscriber_preload, "PAGE", 1),
+        (subscriber_preload, "_PAGE", subscriber_preload._PAGE.limit(1)),
     ):
         monkeypatch.setattr(module, name, value)
     monkeypatch.setattr("workers.storage.mirror.ROWS", 1)
@@ -780,7 +774,7 @@ def test_a_policy_reads_what_it_has_changed_and_changes_nothing_by_reading(
 @pytest.mark.parametrize("settings", [{"mode": "single-instance-no-db", "auth": True}])
 def test_the_first_who_asks_a_database_that_is_back_gets_an_answer(storage, query, monkeypatch):
     """It may be hours later, and a call depends on it."""
-    monkeypatch.setattr("workers.storage.reachable.FIRST_DELAY_S", 0.0)
+    monkeypatch.setattr("workers.storage.circuit_breaker.FIRST_DELAY_S", 0.0)
     monkeypatch.setattr(process, "RETRY_S", 0.01)
     storage.ask(Kind.SET_DATABASE, 1, 0, 0)
     file, away = Path(storage.process.stores.databases[0].url.database), []

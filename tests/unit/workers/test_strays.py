@@ -17,7 +17,7 @@ from proxy.limits import counters as ids
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import ProcessTable
 from proxy.sip.scanner import hash_call_id
-from workers.clusterer.strays import StrayMessenger
+from workers.clusterer.anycast_relay import StrayMessenger
 from workers.runtime.anycast_messages import COPY, STRAY, Stray
 
 OPTIONS = b"SIP/2.0 200 OK\r\nCall-ID: x\r\n\r\n"

@@ -13,7 +13,7 @@ from sqlalchemy.dialects import postgresql
 from proxy.errors import SipherdError
 from proxy.limits.bounds import AOR_BYTES, PASSWORD_BYTES
 from proxy.sip.digest import ha1_of, ha1s_of
-from proxy.storage.kinds import Kind
+from proxy.storage.queries import Kind
 from workers.storage import setup
 from workers.storage.query_handlers import QUERIES
 from workers.storage.subscribers import add_user, parse_user, remove_user, users

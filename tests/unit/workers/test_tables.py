@@ -34,8 +34,12 @@ from workers.settings.phones import LocationSettings
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.system.clocks import wall_ms
-from workers.tables import folder as module
-from workers.tables.folder import (
+from workers.tables import runtime_dir as module
+from workers.tables.inherited import files_of, inherit_tables
+from workers.tables.location import FILES, private_location
+from workers.tables.opening import Opening
+from workers.tables.persistent import put_aside
+from workers.tables.runtime_dir import (
     LOCK,
     lock_folder,
     node_secret,
@@ -43,10 +47,6 @@ from workers.tables.folder import (
     prepare_folder,
     read_boot_id,
 )
-from workers.tables.inherited import files_of, inherit_tables
-from workers.tables.location import FILES, private_location
-from workers.tables.opening import Opening
-from workers.tables.persistent import put_aside
 from workers.tables.shared_files import EVENT_BYTES, EVENTS, open_tables
 from workers.tables.streams import StreamTables
 

@@ -39,7 +39,7 @@ from workers.settings.storage import StorageSettings
 from workers.settings.value_types import Endpoint
 from workers.system.kernel_sockets import kernel_name, read_text, waiting_bytes
 from workers.system.memory import FLOOD, MemoryTrimmer
-from workers.tables.folder import HISTORY
+from workers.tables.runtime_dir import HISTORY
 from workers.timekeeper import process
 from workers.timekeeper.load import (
     SAMPLE_S,
@@ -51,7 +51,7 @@ from workers.timekeeper.load import (
     ticks_of,
 )
 from workers.timekeeper.process import Alarms, Sweeper
-from workers.timekeeper.rest import Rest
+from workers.timekeeper.sweep_schedule import Rest
 
 NOW = 1_000_000
 
@@ -81,7 +81,7 @@ def test_what_is_due_goes_and_the_rest_stays(child):
 def test_a_large_sweep_gives_signs_of_life(child, pauses, monkeypatch):
     for number in range(900):
         put(child, b"u%d@x" % number, NOW - 1)
-    monkeypatch.setattr("workers.timekeeper.rest.BUCKETS", 16)
+    monkeypatch.setattr("workers.timekeeper.sweep_schedule.BUCKETS", 16)
     rest = Rest(child, child.tables.location)
     assert [rest.is_over(NOW - 2) for _ in range(2)] == [True, False]
     assert len(pauses) >= 900 // 16

@@ -16,7 +16,7 @@ from proxy.limits import bounds
 from proxy.limits.counters import TRACE_DROPS, TRACED
 from proxy.shm.inbox import Inbox
 from proxy.sip.address import Address, address_by, address_of
-from proxy.tracing.kept_messages import KeptMessages
+from proxy.tracing.message_store import KeptMessages
 from proxy.tracing.selection import Selection
 from proxy.tracing.traces import CONFIGURED, PAGE, SENT, Trace, decode, encode
 from tests import hep
@@ -26,10 +26,10 @@ from tests.unit.workers.test_live_settings import with_one
 from workers.runtime.child import RevisionFollower
 from workers.runtime.internal_messages import InternalMessage
 from workers.settings.tracing import TraceSettings
-from workers.tables.folder import MESSAGES
+from workers.tables.runtime_dir import MESSAGES
 from workers.tracer.collectors import AGAIN_S, HELD_BYTES, collector_of
 from workers.tracer.process import BATCH, IDLE_MS, NUMBERS, TURN_MS, Tracer
-from workers.tracer.trace_memory import TraceMemory
+from workers.tracer.trace_store import TraceMemory
 from workers.udp.tap import Tap
 from workers.udp.tracing import TraceFollower
 from workers.udp.traffic import Traffic

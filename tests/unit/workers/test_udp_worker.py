@@ -46,7 +46,7 @@ from proxy.features.sql_location.delayed_responses import DelayedAnswers
 from proxy.features.sql_location.sql_only import SqlOnlyClient
 from proxy.features.stored_requests.request_store import KeptRequests, Row
 from proxy.gateways.gateway import GatewayEntry
-from proxy.gateways.route_book import RouteBook
+from proxy.gateways.route_table import RouteBook
 from proxy.limits.counters import INBOX_FULL, RECEIVED_DATAGRAMS, TURNS
 from proxy.shm.changes import READERS
 from proxy.shm.cluster_page import ClusterPage
@@ -58,7 +58,7 @@ from proxy.sip.digest_algorithms import MD5
 from proxy.sip.message import parse
 from proxy.sip.scanner import call_id_hash, hash_call_id
 from proxy.sip.uri import parse_uri
-from proxy.storage.kinds import Kind, Status, decode_question
+from proxy.storage.queries import Kind, Status, decode_question
 from proxy.transaction.states import State
 from tests.scenarios.telephone import Telephone
 from tests.unit.workers.test_live_settings import with_one
@@ -81,7 +81,6 @@ from workers.testing.fake_worker import FakeWorker
 from workers.udp.authentication import ROWS_OF_A_STEP, access_of
 from workers.udp.event_loop import IDLE_SECONDS
 from workers.udp.gateways import GatewayFollower
-from workers.udp.inheritance import SWEEP_S, Inheritance
 from workers.udp.lifecycle import ACK_S, Lifecycle
 from workers.udp.media import EngineFollower, EngineSockets
 from workers.udp.neighbours import ALONE, GATHERED, SINGLE, Neighbours, helps
@@ -94,6 +93,7 @@ from workers.udp.process import (
     resolver_of,
     timed_work_of,
 )
+from workers.udp.request_recovery import SWEEP_S, Inheritance
 from workers.udp.revision import identity_of
 
 V4, V6 = Address.parse(b"127.0.0.1", 5060), Address.parse(b"::1", 5060)

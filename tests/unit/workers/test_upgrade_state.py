@@ -17,7 +17,7 @@ from proxy.limits import counters
 from workers.runtime.child import ChildSpec
 from workers.runtime.log_levels import shared_bytes
 from workers.runtime.revision import ConfigRevision
-from workers.settings.live import fixed, moved
+from workers.settings.reloadable import fixed, moved
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.supervisor import upgrade_state

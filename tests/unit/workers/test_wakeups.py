@@ -15,7 +15,7 @@ from workers.runtime.child import Child
 from workers.runtime.mailbox import Mailbox
 from workers.runtime.periodic_loop import take_turns
 from workers.system.wakeups import Bell, Readers, add_to, wake_owners
-from workers.timekeeper.rest import Rest
+from workers.timekeeper.sweep_schedule import Rest
 
 NOW = 1_700_000_000
 

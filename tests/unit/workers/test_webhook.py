@@ -26,7 +26,7 @@ from proxy.shm.outbox import Outbox
 from workers.lookups import webhook
 from workers.lookups.webhook import Webhook, headers_of
 from workers.settings.webhook import WebhookSettings
-from workers.tables.folder import WEBHOOK
+from workers.tables.runtime_dir import WEBHOOK
 
 TURNS = 60
 

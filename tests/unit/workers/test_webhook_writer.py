@@ -25,7 +25,7 @@ from workers.runtime.logs import Log, LogStyle
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.settings.webhook import EVENTS, WebhookSettings
-from workers.tables.folder import WEBHOOK
+from workers.tables.runtime_dir import WEBHOOK
 from workers.tables.shared_files import CHANGE_UNITS, open_tables
 from workers.timekeeper.dialogs import DialogKeeper
 from workers.timekeeper.history import HistoryKeeper

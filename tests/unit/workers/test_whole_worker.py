@@ -34,7 +34,7 @@ from tests.scenarios.telephone import Telephone
 from tests.unit.dialog.calling import invite, response
 from tests.unit.workers.test_live_settings import with_one
 from tests.unit.workers.test_priority import process
-from workers.control.commands.tracked import want_end
+from workers.control.commands.dialog_base import want_end
 from workers.runtime.child import Child
 from workers.runtime.internal_messages import InternalMessage, send_internal
 from workers.settings.node import ListenSettings

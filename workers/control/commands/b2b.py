@@ -7,10 +7,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from proxy.dialog import layout as at
-from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.dialog import Dialog
-from proxy.dialog.hidden import is_between
-from proxy.dialog.joint import (
+from proxy.dialog.bridge import (
     STARTING,
     End,
     Plan,
@@ -19,8 +16,11 @@ from proxy.dialog.joint import (
     leave_open,
     plan_in,
 )
+from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.dialog import Dialog
 from proxy.dialog.record import find_leg, key_of
 from proxy.dialog.states import DialogEvent, EndReason
+from proxy.dialog.topology_hiding import is_between
 from proxy.dialog.tracker import Tracker
 from proxy.errors import BadMessage, CorruptRecord
 from proxy.features.b2bua.refer import plan_of
@@ -33,7 +33,7 @@ from workers.control.commands.command import (
     command,
     text,
 )
-from workers.control.commands.tracked import TrackedCalls
+from workers.control.commands.dialog_base import TrackedCalls
 from workers.runtime.internal_messages import InternalMessage, send_to_owner
 
 BAD_REQUEST: Final = 400

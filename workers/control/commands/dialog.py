@@ -10,10 +10,10 @@ from typing import Any, Final
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import account_of, event_of
-from proxy.dialog.opensips_part import KEPT
+from proxy.dialog.local_requests import HEADER_LINES
+from proxy.dialog.opensips_fields import KEPT
 from proxy.dialog.profiles import GATEWAY
 from proxy.dialog.record import did_of
-from proxy.dialog.within import HEADER_LINES
 from proxy.errors import CorruptRecord, ProfileUnknown
 from proxy.registrar.binding import decode as bindings_of
 from proxy.shm.event_ring import stem
@@ -26,7 +26,7 @@ from workers.control.commands.command import (
     command,
     text,
 )
-from workers.control.commands.tracked import DISABLED, TrackedCalls
+from workers.control.commands.dialog_base import DISABLED, TrackedCalls
 
 NO_DIALOG: Final = "No such dialog"
 NO_PROFILE: Final = "Profile not found"

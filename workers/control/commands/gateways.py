@@ -36,7 +36,7 @@ from proxy.shm.gateway_table import (
     TRIED,
     UNHEARD,
 )
-from proxy.storage.kinds import Kind, StorageQuery, encode_question
+from proxy.storage.queries import Kind, StorageQuery, encode_question
 from proxy.versions.hlc import HybridClock
 from workers.control.commands.command import (
     INVALID_PARAMS,

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Any, Final
 
-from proxy.dialog.refusers import NO_PHONE, PASSWORD
+from proxy.dialog.rejection_sources import NO_PHONE, PASSWORD
 from proxy.errors import ShmError
 from proxy.registrar.binding import Binding
 from proxy.registrar.layout import PUSH, SINCE
@@ -22,9 +22,9 @@ from workers.control.commands.command import (
     text,
 )
 from workers.control.commands.location import live_bindings
-from workers.control.numbers import ALIKE, digits_of, is_meant
-from workers.control.sentences import WORDS, Words, clock, sentence
-from workers.tables.folder import HISTORY
+from workers.control.event_text import WORDS, Words, clock, sentence
+from workers.control.number_matching import ALIKE, digits_of, is_meant
+from workers.tables.runtime_dir import HISTORY
 
 MOST: Final = 1_000
 LATEST: Final = 20_000  # events that are looked at for phones that are away

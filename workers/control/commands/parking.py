@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from proxy.dialog.bridge import Parked, parked_in
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.joint import Parked, parked_in
 from workers.control.commands.command import command, text
-from workers.control.commands.tracked import TrackedCalls
+from workers.control.commands.dialog_base import TrackedCalls
 
 
 class ParkingPlaces(TrackedCalls):

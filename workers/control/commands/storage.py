@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import orjson
 
-from proxy.storage.kinds import Kind, StorageQuery, encode_question
+from proxy.storage.queries import Kind, StorageQuery, encode_question
 from workers.control.commands.command import (
     INVALID_PARAMS,
     SERVER_ERROR,

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from proxy.dialog.decoded import decode
-from proxy.sip.description import description_of, parse_description
 from proxy.sip.message import Message
+from proxy.sip.sdp import description_of, parse_description
 from tests.recorded import recorded_row
 from tests.scenarios.flow import told
 from tests.unit.subscriptions.office import Office

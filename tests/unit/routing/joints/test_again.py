@@ -4,9 +4,9 @@ from functools import partial
 
 import pytest
 
+from proxy.dialog.bridge import AGREEING, CALLING, FAILED, JOINED, JOINING, MOVING, plan_in
 from proxy.dialog.call_detail import call_detail
 from proxy.dialog.decoded import decode
-from proxy.dialog.joint import AGREEING, CALLING, FAILED, JOINED, JOINING, MOVING, plan_in
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits.counters import TRANSFERS
 from tests.scenarios.policies import dismisses, tells_the_result, transfers, watched, with_registrar

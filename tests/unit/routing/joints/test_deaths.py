@@ -4,7 +4,7 @@ from contextlib import suppress
 
 import pytest
 
-from proxy.dialog.joint import JOINING, plan_in
+from proxy.dialog.bridge import JOINING, plan_in
 from proxy.features.b2bua.transfer import Transfer
 from tests.unit.routing.joints.test_lamps import SDP, Phone
 from tests.unit.subscriptions.office import DeskPhone, Office

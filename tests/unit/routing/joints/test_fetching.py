@@ -2,14 +2,14 @@
 
 import pytest
 
+from proxy.dialog.bridge import Joint
 from proxy.dialog.decoded import DialogRecord, decode
-from proxy.dialog.joint import Joint
 from proxy.dialog.profiles import GATEWAY, PARKED
 from proxy.features.b2bua.local_leg import vacate
 from proxy.features.b2bua.offer_answer import is_answer
 from proxy.features.b2bua.parking import who_parked
-from proxy.sip.description import parse_description
 from proxy.sip.message import Message
+from proxy.sip.sdp import parse_description
 from tests.scenarios.flow import Flow
 from tests.scenarios.policies import parks, parks_with_music, with_registrar
 from tests.scenarios.world import World

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.joint import plan_in
+from proxy.dialog.bridge import plan_in
 from proxy.dialog.states import DialogEvent, EndReason
 from tests.recorded import recorded_row
 from tests.scenarios import policies

@@ -4,7 +4,7 @@ import pytest
 
 from proxy.features.b2bua.attended_transfer import on_hold
 from proxy.features.b2bua.offer_answer import has_moved, is_as_told
-from proxy.sip.description import parse_description
+from proxy.sip.sdp import parse_description
 from tests.scenarios.policies import holds, renegotiates, with_registrar
 from tests.unit.routing.joints.test_deaths import carried
 from tests.unit.routing.joints.test_lamps import SDP, Phone

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.joint import CALLING, End, Plan, keep_plan, leave_open
+from proxy.dialog.bridge import CALLING, End, Plan, keep_plan, leave_open
 from proxy.dialog.record import find_leg
 from proxy.features.b2bua.remote_party import OtherSide
 from proxy.features.dialog_tracking.call_tracker import CallTracker

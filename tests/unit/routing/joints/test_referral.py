@@ -2,8 +2,8 @@
 
 import pytest
 
+from proxy.dialog.bridge import End
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.joint import End
 from proxy.features.b2bua.refer import Wish, moved_name, wish_in
 from proxy.features.b2bua.reinvite import retarget
 from proxy.registrar.domains import Domains

@@ -3,8 +3,8 @@
 import pytest
 
 from proxy.constants import INTERNAL_LISTENER, LOOK_MESSAGE
+from proxy.dialog.bridge import ASKING, End, Plan, keep_plan, leave_open
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.joint import ASKING, End, Plan, keep_plan, leave_open
 from proxy.dialog.layout import SIGNED_FROM
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.sweep import Sweep

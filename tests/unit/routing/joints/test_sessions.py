@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from proxy.dialog.joint import plan_in
+from proxy.dialog.bridge import plan_in
 from proxy.dialog.session_timers import timers_of
 from proxy.features.b2bua.session_refresh import to_renew
 from proxy.features.media.anchor_options import anchor

@@ -1,6 +1,6 @@
 """Properties of the transfer state machine."""
 
-from proxy.dialog.joint import ASKING, CALLING, FAILED, JOINED
+from proxy.dialog.bridge import ASKING, CALLING, FAILED, JOINED
 from proxy.features.b2bua.states import TRANSITIONS, TransferEvent, next_step
 
 

@@ -13,8 +13,8 @@ from proxy.features.media.hooks import install_media
 from proxy.features.media.relays import MediaEngines
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.shm.gateway_table import GatewayTable
-from proxy.sip.description import description_of
 from proxy.sip.message import Message
+from proxy.sip.sdp import description_of
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import Sent, World, address
 from workers.settings.storage import DialogSettings

@@ -8,8 +8,8 @@ import pytest
 
 from proxy.dialog.call_detail import call_detail
 from proxy.dialog.decoded import DialogRecord, decode
-from proxy.dialog.hidden import TO_CALLER, Hidden
 from proxy.dialog.layout import SEALED
+from proxy.dialog.topology_hiding import TO_CALLER, Hidden
 from proxy.features.media.anchoring import hear
 from proxy.features.media.quality import found_in, in_all, with_found
 from proxy.features.topology_hiding.b2bua_tags import tag_shown

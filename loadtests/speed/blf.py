@@ -1,0 +1,257 @@
+"""How soon busy lamps are right while very many watch, and what that costs each call.
+
+    python -m loadtests.speed.blf [--phones 10000] [--watchers 10] [--rate 50] [--seconds 15]
+
+The phones call each other: it rings for two seconds, and they talk for four. First nobody watches,
+then so many watch each phone, every one by a subscription of its own. A lamp is wrong from the
+moment a phone sends what changes the call until the last watcher has the NOTIFY that says so.
+Exit status 1: a lamp was wrong for longer than a second, or lit in the end, or a call failed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import random
+import re
+import sys
+import time
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from loadtests.nodes.servers import DOMAIN, Sipherd
+from loadtests.phones.agents import Call, Callee, Incoming, Registrant, Tally
+from loadtests.phones.credentials import Credentials
+from loadtests.phones.wire import Line, Packet, request, respond
+from loadtests.results.command import Report, measure, options
+from loadtests.results.picture import percentile
+from proxy.subscriptions.notifier import PAUSE_S
+
+BAR_MS: Final = 1_000.0
+LINES: Final = 64  # of all watchers
+REGISTERS, SUBSCRIBES = 100, 1_000  # at a time
+REPEAT_S: Final = 2.0
+SETTLE_S: Final = 10.0
+LONGEST_S: Final = 110.0  # of everything
+DARK: Final = "terminated"
+STATE: Final = re.compile(r"<state>(\w+)<")
+
+
+async def until(condition: Callable[[], object], seconds: float) -> None:
+    """Wait until something is so, or time is over."""
+    deadline = time.monotonic() + seconds
+    while not condition() and time.monotonic() < deadline:
+        await asyncio.sleep(0.01)
+
+
+class Lamps:
+    """What every watcher sees, and which phones' lamps are wrong since when."""
+
+    def __init__(self, phones: int, watchers: int) -> None:
+        self.watchers = watchers  # of each phone
+        self.shown = [""] * (phones * watchers)
+        self.wrong: dict[int, tuple[str, float]] = {}
+        self.took_ms: list[float] = []
+        self.overtaken = 0  # wrong until the call changed again
+        self.notified = 0
+
+    def change(self, phone: int, state: str) -> None:
+        """What the lamps of a phone have to show from this moment."""
+        if self.watchers:
+            self.overtaken += phone in self.wrong
+            self.wrong[phone] = (state, time.monotonic())
+
+    def show(self, watcher: int, state: str) -> None:
+        """One lamp is told its state."""
+        self.notified += 1
+        self.shown[watcher] = state
+        self.look(watcher // self.watchers)
+
+    def look(self, phone: int) -> None:
+        """Whether all lamps of a phone are right."""
+        wanted, since = self.wrong.get(phone, ("", 0.0))
+        first = phone * self.watchers
+        if all(each == wanted for each in self.shown[first : first + self.watchers]):
+            del self.wrong[phone]
+            self.took_ms.append(1_000 * (time.monotonic() - since))
+
+
+class Run:
+    """All phones, and what was found."""
+
+    # both longer than PAUSE_S, for which a change may have to wait
+    ring_s, talk_s = 2.0, 4.0
+    kind = Lamps
+
+    def __init__(
+        self, server: Sipherd, args: argparse.Namespace, host: str = "", here: str = "127.0.0.1"
+    ) -> None:
+        self.server, self.args, self.here = server, args, here
+        self.address = (host or server.host, server.port)
+        self.lamps = Lamps(args.phones, 0)
+        self.tally = Tally()
+        self.chance = random.Random(1)
+        self.pairs = args.phones // 2
+        self.idle = deque(range(self.pairs))
+        self.cost_ms: dict[str, dict[str, float]] = {}
+        self.subscribed_s = 0.0
+
+    async def play(self) -> None:
+        """The calls with nobody watching, and once more."""
+        await self.register()
+        self.cost_ms["unwatched"] = await self.call()
+        began = time.monotonic()
+        await self.subscribe()
+        self.subscribed_s = time.monotonic() - began
+        await asyncio.sleep(PAUSE_S)
+        self.cost_ms["watched"] = await self.call()
+
+    async def register(self) -> None:
+        """All phones, each half by one line."""
+        self.line = await Line.open(self.address, self.here)
+        self.callee = Ringing(self, await Line.open(self.address, self.here))
+        lines = (self.line, self.callee.line)
+        phones = [
+            Registrant(f"u{number}", lines[number >= self.pairs], self.tally)
+            for number in range(2 * self.pairs)
+        ]
+        for first in range(0, len(phones), REGISTERS):
+            some = phones[first : first + REGISTERS]
+            await asyncio.gather(*(phone.register(3600) for phone in some))
+
+    async def subscribe(self) -> None:
+        """Everybody watches a phone, and asks again until its lamp shows something."""
+        self.lamps = self.kind(2 * self.pairs, self.args.watchers)
+        shown = self.lamps.shown
+        lines = [await Line.open(self.address, self.here) for _ in range(LINES)]
+        for line in lines:
+            line.stranger = partial(self.notified, line)
+        for first in range(0, len(shown), SUBSCRIBES):
+            some = range(first, min(first + SUBSCRIBES, len(shown)))
+            while missing := [watcher for watcher in some if not shown[watcher]]:
+                for watcher in missing:
+                    line = lines[watcher % LINES]
+                    line.send(subscription(watcher, watcher // self.args.watchers, line))
+                await until(lambda some=some: all(shown[some.start : some.stop]), REPEAT_S)
+
+    def notified(self, line: Line, packet: Packet) -> None:
+        """A watcher answers, and looks at its lamp."""
+        if packet.method == "NOTIFY" and not packet.status:
+            line.send(respond(line, packet, "200 OK", ""))
+            watcher = int(packet.get("call-id").removeprefix("lamp-"))
+            self.lamps.show(watcher, STATE.findall(packet.body)[0])
+
+    async def call(self) -> dict[str, float]:
+        """Make the calls; the processor time of each, in milliseconds."""
+        before, calls = self.server.cpu_by_role(), round(self.args.rate * self.args.seconds)
+        await self.make_calls(lambda made: made < calls)
+        after = self.server.cpu_by_role()
+        return {
+            role: round(1_000 * (after[role] - before[role]) / calls, 2)
+            for role in ("udp worker", "notifier")
+        }
+
+    async def make_calls(self, go_on: Callable[[int], bool]) -> None:
+        """Begin a call after the other for as long as that is wanted, and see all to their end."""
+        tasks: list[asyncio.Task[None]] = []
+        began = time.monotonic()
+        while go_on(len(tasks)):
+            await asyncio.sleep(began + len(tasks) / self.args.rate - time.monotonic())
+            await until(lambda: self.idle, SETTLE_S)
+            tasks.append(asyncio.create_task(self.talk(self.idle.popleft())))
+        await asyncio.gather(*tasks)
+        await until(lambda: not self.lamps.wrong, SETTLE_S)
+
+    async def talk(self, pair: int) -> None:
+        """One call of a pair of phones, which are in no other."""
+        await Talk(self, pair).run()
+        self.idle.append(pair)
+
+
+def subscription(watcher: int, phone: int, line: Line) -> str:
+    """The SUBSCRIBE of one watcher."""
+    uri = f"sip:u{phone}@{DOMAIN}"
+    names = (f"<sip:w{watcher}@{DOMAIN}>;tag=w{watcher}", f"<{uri}>")
+    extra = f"Contact: <sip:w{watcher}@{line.address}>\r\nEvent: dialog\r\nExpires: 3600\r\n"
+    return request(line, "SUBSCRIBE", uri, f"lamp-{watcher}", 1, *names, extra)
+
+
+class Ringing(Callee):
+    """The second half of the phones: each lets it ring, and answers."""
+
+    def __init__(self, run: Run, line: Line) -> None:
+        super().__init__(line, run.tally, run.chance)
+        self.all = run  # whose lamps change
+
+    async def decide(self, call: Incoming) -> None:
+        phone = int(call.invite.uri.removeprefix("sip:u").partition("@")[0])
+        self.all.lamps.change(phone, "early")
+        await asyncio.sleep(self.all.ring_s)
+        self.all.lamps.change(phone, "confirmed")
+        await self.insist(call)
+
+
+class Talk(Call):
+    """A phone of the first half calls its partner, and hangs up."""
+
+    def __init__(self, run: Run, phone: int) -> None:
+        self.lamps, self.phones = run.lamps, (phone, phone + run.pairs)
+        self.talk_s = run.talk_s
+        user, login = f"u{phone + run.pairs}", Credentials(f"u{phone}", "")
+        super().__init__(run.line, user, "answer", run.tally, run.chance, login)
+
+    async def place(self) -> None:
+        self.lamps.change(self.phones[0], "confirmed")
+        await super().place()
+
+    async def stay(self) -> None:
+        await asyncio.sleep(self.talk_s)
+        for phone in self.phones:
+            self.lamps.change(phone, DARK)
+
+
+def perform(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
+    """Measure a server of our own."""
+    watchers = args.phones * args.watchers
+    settings = f"[dialog]\nenabled = true\ncapacity = {watchers + 10_000}\n"
+    with Sipherd(folder, capacity=2 * args.phones, settings=settings) as server:
+        run = Run(server, args)
+        try:
+            asyncio.run(asyncio.wait_for(run.play(), LONGEST_S))
+        except TimeoutError:
+            run.tally.failures.append(f"not ready after {LONGEST_S:.0f} s")
+    lamps = run.lamps
+    took = sorted(lamps.took_ms) or [0.0]
+    lit = sum(state != DARK for state in lamps.shown)
+    failures = run.tally.failures
+    report = {
+        "phones": args.phones,
+        "watchers": watchers,
+        "subscribed_s": round(run.subscribed_s, 1),
+        "calls": round(args.rate * args.seconds),
+        "changes": len(lamps.took_ms),
+        "notified": lamps.notified,
+        "right_p50_ms": round(percentile(took, 0.5), 1),
+        "right_p99_ms": round(percentile(took, 0.99), 1),
+        "right_most_ms": round(took[-1], 1),
+        "call_ms": run.cost_ms,
+        "overtaken": lamps.overtaken,
+        "lit": lit,
+        "failures": failures[:10],
+    }
+    good = took[-1] <= BAR_MS and not (lit or lamps.overtaken or lamps.wrong or failures)
+    return report, good
+
+
+if __name__ == "__main__":
+    parser = options(
+        __doc__,
+        phones=10_000,
+        watchers=(10, "of each phone"),
+        rate=(50.0, "calls a second"),
+        seconds=(15, "in which calls begin, each time"),
+    )
+    sys.exit(measure(perform, parser.parse_args()))

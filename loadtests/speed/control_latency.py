@@ -1,0 +1,109 @@
+"""How soon `GET /health` answers while people ask for much, and what a full history takes.
+
+    python -m loadtests.speed.control_latency [--phones 100000] [--seconds 10] [--pages 20]
+
+One asks for all phones again and again, one scrapes metrics twice a second, and 20 look at the page
+of a phone every two seconds. Exit status 1: `/health` took longer than 100 ms, or the history of a
+phone longer than 50 ms.
+"""
+
+from __future__ import annotations
+
+import argparse
+import http.client
+import json
+import statistics
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Final
+
+from loadtests.machine.ports import free_port
+from loadtests.nodes.servers import Sipherd
+from loadtests.phones.generating import generate
+from loadtests.results.command import Report, measure, options
+from proxy.shm.event_ring import bucket_of
+from proxy.shm.history import Event, EventKind, History
+from workers.tables.runtime_dir import HISTORY
+
+BAR_MS: Final = 100.0
+HISTORY_BAR_MS: Final = 50.0
+HISTORY_BYTES: Final = 64 << 20
+EVENTS: Final = 450_000  # more than fit
+ASKED: Final = 20
+DUMP: Final = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "ul_dump"})
+
+
+def asked(port: int, method: str, path: str, body: str | None = None) -> tuple[float, int]:
+    """Milliseconds until an answer was there, and its size."""
+    began = time.perf_counter()
+    client = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
+    client.request(method, path, body)
+    size = len(client.getresponse().read())
+    return (time.perf_counter() - began) * 1_000, size
+
+
+def fill(path: Path, phones: int) -> None:
+    """A history in which everybody has called."""
+    history = History.create(str(path), HISTORY_BYTES)
+    now = time.time_ns() // 1_000_000 - EVENTS
+    for number in range(EVENTS):
+        who, other = (b"u%d@example.com" % (each % phones) for each in (number, number * 7))
+        names = (who, other, b"203.0.113.8:5060", b"c%d@192.0.2.1" % number)
+        event = Event(EventKind.CALL, now + number, *names, code=200, duration_ms=60_000, node=1)
+        history.ring.append(event.encode(), *map(bucket_of, event.names))
+    history.close()
+
+
+def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
+    """Register the phones, then ask."""
+    metrics, control = free_port(), free_port()
+    settings = (
+        f'[metrics]\nlisten = "127.0.0.1:{metrics}"\n[control]\nhttp = "127.0.0.1:{control}"\n'
+    )
+    settings += f"history_bytes = {HISTORY_BYTES}\n"
+    server = Sipherd(folder, capacity=args.phones, settings=settings)
+    fill(server.runtime_dir / HISTORY, args.phones)
+    with server:
+        generate(server, "fill", "-u", args.phones, "-w", 256)
+        until = time.monotonic() + args.seconds
+
+        def repeat(port: int, pause: float, *request: str) -> list[tuple[float, int]]:
+            found = []
+            while time.monotonic() < until:
+                found.append(asked(port, *request))
+                time.sleep(pause)
+            return found
+
+        with ThreadPoolExecutor(args.pages + 3) as threads:
+            dumps = threads.submit(repeat, control, 0.0, "POST", "/mi", DUMP)
+            scrapes = threads.submit(repeat, metrics, 0.5, "GET", "/metrics")
+            pages = [
+                threads.submit(repeat, control, 2.0, "GET", f"/?q=u{number}")
+                for number in range(args.pages)
+            ]
+            health = threads.submit(repeat, metrics, 0.01, "GET", "/health")
+        times = [each for each, _ in health.result()]
+        opened = [each for page in pages for each, _ in page.result()]
+        past = []
+        for number in range(ASKED):
+            began = time.perf_counter()
+            assert server.ctl("history", about=f"u{number}")["events"]
+            past.append((time.perf_counter() - began) * 1_000)
+        report = {
+            "phones": args.phones,
+            "health_p50_ms": round(statistics.median(times), 1),
+            "health_most_ms": round(max(times), 1),
+            "dumps": len(dumps.result()),
+            "dump_bytes": max(size for _, size in dumps.result()),
+            "page_ms": round(statistics.median(opened), 1),
+            "history_ms": round(max(past), 1),
+            "scrape_ms": round(statistics.median(each for each, _ in scrapes.result()), 1),
+        }
+    return report, max(times) <= BAR_MS and max(past) <= HISTORY_BAR_MS
+
+
+if __name__ == "__main__":
+    parser = options(__doc__, phones=100_000, seconds=10, pages=20)
+    sys.exit(measure(run, parser.parse_args()))

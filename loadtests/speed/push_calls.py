@@ -1,0 +1,203 @@
+"""Phones asleep are called while their push service takes five seconds: others notice nothing.
+
+    python -m loadtests.speed.push_calls [--phones 20000] [--rate 200] [--seconds 10] [--answer-s 5]
+
+Apps that are awake are called first, for a third of the time, to compare with. Then those that
+sleep: a push reaches its app when the service answers, and one app in ten is switched off.
+Ordinary calls run beside both. Exit status 1: a call came to a wrong end, a push was refused, an
+ordinary call had to repeat anything or took longer than 100 ms (p99), or workers or `lookups` took
+more than 32 kB for each call and push that was under way.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import random
+import sys
+import time
+from pathlib import Path
+from typing import Any, Final
+
+from aiohttp import web
+
+from loadtests.machine import processes
+from loadtests.machine.ports import free_port
+from loadtests.nodes.servers import Sipherd, wait_for
+from loadtests.phones.agents import Call, Callee, Tally
+from loadtests.phones.generating import build, generate
+from loadtests.phones.streaming import StreamTelephone
+from loadtests.phones.wire import Addressed, Inquiry, Line, register_by
+from loadtests.results.command import Report, measure, options
+from workers.system.descriptors import allow_descriptors
+
+SETTINGS: Final = """
+[lookups]
+enabled = true
+[push]
+url = "http://127.0.0.1:{}/push"
+seconds = 10
+"""
+BAR_MS: Final = 100.0
+BAR_KB: Final = 32
+ORDINARY: Final = ("call", "-u", 100, "-r", 100)
+AWAKE: Final = 100
+LINES: Final = 8  # on each side: asyncio reads one datagram of a socket at a turn
+WINDOW: Final = 100  # REGISTERs at the same time
+ROLES: Final = ("udp worker", "lookups")
+COUNTED: Final = ("pushes_sent", "pushes_refused", "phones_woken", "phones_too_late")
+
+
+def register(at: Addressed, user: str, way: str) -> str:
+    """The REGISTER of an app that can be woken."""
+    return register_by(at, user, way, 1, f";pn-provider=fcm;pn-param=example;pn-prid={user}")
+
+
+def put_to_sleep(server: Sipherd, port: int, users: list[str]) -> None:
+    """All register by one connection, which is then closed."""
+    site = StreamTelephone(port, None)
+    for first in range(0, len(users), WINDOW):
+        some = users[first : first + WINDOW]
+        site.sock.sendall("".join(register(site, user, "TCP") for user in some).encode())
+        for _ in some:
+            site.hear(b"SIP/2.0 200")
+    site.sock.close()
+    name = "sipherd:streams_open"
+    wait_for(lambda: server.statistics(name)[name] == 0)
+
+
+class Apps:
+    """Those who are called, those who call them, and the service that wakes them."""
+
+    def __init__(self, server: Sipherd, args: argparse.Namespace) -> None:
+        self.server, self.args = server, args
+        self.chance = random.Random(args.seed)
+        self.tally = Tally()
+        self.under_way = self.most_under_way = 0
+        self.waking: set[asyncio.Task[None]] = set()
+
+    async def play(self, port: int, sleepers: list[str]) -> dict[str, Report]:
+        """Call both kinds; what was measured meanwhile."""
+        address = (self.server.host, self.server.port)
+        self.callers = [await Line.open(address) for _ in range(LINES)]
+        self.lines = [await Line.open(address) for _ in range(LINES)]
+        for line in self.lines:
+            Callee(line, self.tally, self.chance)
+        service = web.Application()
+        service.router.add_post("/push", self.push)
+        runner = web.AppRunner(service, access_log=None)
+        await runner.setup()
+        await web.TCPSite(runner, "127.0.0.1", port).start()
+        await asyncio.gather(*(self.wake(f"awake{number}") for number in range(AWAKE)))
+        count, seconds = int(self.args.rate * self.args.seconds), self.args.seconds
+        awake = [f"awake{number % AWAKE}" for number in range(count // 3)]
+        found = {
+            "awake": await self.call(awake, seconds / 3),
+            "asleep": await self.call(sleepers[:count], seconds),
+        }
+        await asyncio.sleep(self.args.answer_s + 1)  # for the last that say that a call is over
+        await runner.cleanup()
+        return found
+
+    async def push(self, question: web.Request) -> web.Response:
+        """The service: slow, and the app hears of it no sooner than we do."""
+        push = await question.json()
+        self.under_way += 1
+        self.most_under_way = max(self.under_way, self.most_under_way)
+        await asyncio.sleep(self.args.answer_s)
+        self.under_way -= 1
+        if push["event"] == "call" and not is_off(push["prid"]):
+            task = asyncio.create_task(self.wake(push["prid"]))
+            self.waking.add(task)
+            task.add_done_callback(self.waking.discard)
+        return web.Response()
+
+    async def wake(self, user: str) -> None:
+        """An app registers anew, by UDP."""
+        line = self.chance.choice(self.lines)
+        answer = await Inquiry(line, register(line, user, "UDP")).final()
+        if answer is None or answer.status != 200:
+            self.tally.failures.append(f"REGISTER {user}: {answer}")
+
+    async def call(self, users: list[str], seconds: float) -> Report:
+        """Call each, `rate` a second, and ordinary phones for so long."""
+        cpu, memory = self.server.cpu_by_role(), memory_kb(self.server)
+        beside = asyncio.create_task(
+            asyncio.to_thread(generate, self.server, *ORDINARY, "-d", seconds, strict=False)
+        )
+        calls, began = [], time.monotonic()
+        for number, user in enumerate(users):
+            await asyncio.sleep(began + number / self.args.rate - time.monotonic())
+            kind = "away" if is_off(user) else "answer"
+            line = self.callers[number % LINES]
+            call = Call(line, user, kind, self.tally, self.chance)
+            calls.append(asyncio.create_task(call.run()))
+        under_way, then = sum(not call.done() for call in calls), memory_kb(self.server)
+        ordinary = await beside
+        await asyncio.gather(*calls)
+        spent = self.server.cpu_by_role()
+        return {
+            "called": len(users),
+            "under_way": under_way,
+            "cpu_us": {role: round((spent[role] - cpu[role]) / len(users) * 1e6) for role in ROLES},
+            "memory_kb": [memory, then, memory_kb(self.server)],
+            "ordinary": {
+                name: ordinary[name]
+                for name in ("done", "setup_p50_ms", "setup_p99_ms", "resent", "gave_up", "refused")
+            },
+        }
+
+
+def is_off(user: str) -> bool:
+    """Whether a push does not reach this app."""
+    return user.startswith("asleep") and user.endswith("0")
+
+
+def memory_kb(server: Sipherd) -> dict[str, int]:
+    """What the processes have of their own that have to do with pushes."""
+    found = processes.by_role(server.pid)
+    return {role: sum(map(processes.private_bytes, found[role])) // 1024 for role in ROLES}
+
+
+def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
+    """The report, and whether nobody but the sleepers' callers had to wait."""
+    build()
+    service, port = free_port(), free_port()
+    streams = {"tcp": [f"127.0.0.1:{port}"]}
+    settings = SETTINGS.format(service)
+    sleepers = [f"asleep{number}" for number in range(args.phones)]
+    with Sipherd(folder, capacity=2 * args.phones, settings=settings, streams=streams) as server:
+        put_to_sleep(server, port, sleepers)
+        apps = Apps(server, args)
+        allow_descriptors()  # for the push service; the server has what the shell gave
+        report = asyncio.run(apps.play(service, sleepers))
+        counted = server.statistics("sipherd:")
+    asleep, ordinary = report["asleep"], report["asleep"]["ordinary"]
+    before, then, _ = asleep["memory_kb"]
+    return {
+        "phones": args.phones,
+        **report,
+        **{name: counted[f"sipherd:{name}"] for name in COUNTED},
+        "most_pushes_under_way": apps.most_under_way,
+        "answered": apps.tally.answered,
+        "switched_off": apps.tally.cancelled,
+        "failures": apps.tally.failures[:20],
+    }, not (
+        apps.tally.failures
+        or counted["sipherd:pushes_refused"]
+        or ordinary["resent"] + ordinary["gave_up"] + ordinary["refused"]
+        or ordinary["setup_p99_ms"] > BAR_MS
+        or any(then[role] - before[role] > BAR_KB * asleep["under_way"] for role in ROLES)
+    )
+
+
+if __name__ == "__main__":
+    parser = options(
+        __doc__,
+        phones=20_000,
+        rate=(200, "calls a second to them"),
+        seconds=(10.0, "that they are called"),
+        answer_s=(5.0, "that the push service takes"),
+        seed=1,
+    )
+    sys.exit(measure(perform, parser.parse_args()))

@@ -1,0 +1,312 @@
+"""An ordinary refresh, done in one pass over the datagram and the stored record.
+
+Nearly every REGISTER prolongs the one binding of a phone and changes nothing else. `refreshed`
+compares the datagram with the record where both lie and writes the new times. Whatever else it
+meets, it gives up before it has changed anything, and save.py, which knows every rule, begins anew.
+"""
+
+cimport cython
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
+from libc.string cimport memcmp, memcpy
+
+from proxy.registrar.domains cimport Domains
+from proxy.registrar.record cimport contact_lines, patched
+from proxy.registrar.rules cimport RegistrarRules
+from proxy.shm.packed cimport get_u16, get_u32, get_u64
+from proxy.shm.table cimport Table
+from proxy.sip.address cimport Address
+from proxy.sip.grammar cimport Bytes, find_byte, scan_number
+from proxy.sip.message cimport Message
+from proxy.sip.uri cimport names_host_in
+from proxy.sip.fast_address cimport is_way
+from proxy.sip.values cimport scan_name_addr
+from proxy.versions.hlc cimport HybridClock
+
+from proxy.errors import BadMessage
+from proxy.limits import bounds
+from proxy.registrar import layout
+from proxy.sip import header_ids
+
+cdef int ALLOW = header_ids.ALLOW
+cdef int CONTACT = header_ids.CONTACT
+cdef int EXPIRES = header_ids.EXPIRES
+cdef int PATH = header_ids.PATH
+cdef int REQUIRE = header_ids.REQUIRE
+cdef int USER_AGENT = header_ids.USER_AGENT
+cdef int VIA = header_ids.VIA
+cdef int HEAD = layout.HEAD
+cdef int BINDING = layout.BINDING
+cdef int AT_EXPIRES = layout.AT_EXPIRES
+cdef int AT_CSEQ = layout.AT_CSEQ
+cdef int AT_REG_ID = layout.AT_REG_ID
+cdef int AT_STRINGS = layout.AT_STRINGS
+cdef int AT_FLAGS = layout.AT_FLAGS
+cdef int AT_LENGTHS = layout.AT_LENGTHS
+cdef int CALL_ID = layout.CALL_ID
+cdef int FORMAT = layout.FORMAT
+cdef int REMOVED = layout.REMOVED
+cdef int STRINGS = layout.STRINGS
+cdef int AGENT_BYTES = bounds.USER_AGENT_BYTES
+cdef unsigned int ALL_METHODS = 0xFFFFFFFF
+cdef long long LONGEST = 2_000_000_000  # of what phones ask for, and of reg-id
+
+
+cdef inline bint has_low_port(Bytes p, int start, int end) noexcept:
+    """Whether a colon has a zero behind it."""
+    cdef int at = find_byte(p, start, end, c":") + 1
+    while 0 < at < end:
+        if p[at] == c"0":
+            return True
+        at = find_byte(p, at, end, c":") + 1
+    return False
+
+
+cdef inline bint takes(Bytes stored, int field, Py_ssize_t *at, Bytes p, Py_ssize_t size) noexcept:
+    """Whether string number `field`, which starts at `at`, is p[:size]; then on to the next."""
+    cdef Py_ssize_t start = at[0]
+    at[0] += get_u16(stored, HEAD + AT_LENGTHS + 2 * field)
+    return at[0] - start == size and memcmp(stored + start, p, size) == 0
+
+
+cdef inline bint follows(Bytes stored, Py_ssize_t *at, Message message) noexcept:
+    """Whether a request is newer than the last, whose Call-ID starts at `at`; then on to the next.
+
+    A phone that was without power has another Call-ID, and it fits into the place of the old one.
+    """
+    cdef Py_ssize_t start = at[0]
+    cdef Py_ssize_t size = PyBytes_GET_SIZE(message.call_id)
+    at[0] += get_u16(stored, HEAD + AT_LENGTHS + 2 * CALL_ID)
+    return at[0] - start == size and (
+        message.cseq > get_u32(stored, HEAD + AT_CSEQ)
+        or memcmp(stored + start, PyBytes_AS_STRING(message.call_id), size) != 0
+    )
+
+
+cdef inline void put_call_id(bytes record, bytes call_id) noexcept:
+    """Write it over another of the same length, in a record that nobody else has yet."""
+    cdef char *p = PyBytes_AS_STRING(record)
+    cdef Py_ssize_t at = get_u32(<Bytes>p, HEAD + AT_STRINGS)
+    cdef int field
+    for field in range(CALL_ID):
+        at += get_u16(<Bytes>p, HEAD + AT_LENGTHS + 2 * field)
+    memcpy(p + at, PyBytes_AS_STRING(call_id), PyBytes_GET_SIZE(call_id))
+
+
+cdef inline bint names_source(Message message, Address source) noexcept:
+    """Whether the topmost Via names the host that the request came from."""
+    cdef int at = message.via_at[2]
+    cdef Py_ssize_t size = PyBytes_GET_SIZE(source.host)
+    return message.via_at[3] - at == size and (
+        memcmp((<Bytes>message.data) + at, PyBytes_AS_STRING(source.host), size) == 0
+    )
+
+
+cdef inline bint is_hidden(Message message, Address source) noexcept:
+    """Whether a phone is reached where its datagrams come from, or by its connection."""
+    return source.transport != 0 or not names_source(message, source)
+
+
+@cython.final
+cdef class UsualRefresh:
+    def __init__(self):
+        self.aor = self.home = self.allow = b""
+        self.homes = {}
+        self.conflicts = 0
+
+    cdef bytes refreshed(
+        self, Table table, Message message, Address source, bytes listener, long long now,
+        long long now_ms, RegistrarRules rules, HybridClock clock
+    ):
+        """The Contact line of the 200; None where save.py has to decide: nothing has changed."""
+        cdef Bytes p = message.data
+        cdef Bytes stored
+        cdef int out[24]
+        cdef int index = message._first[CONTACT] - 1
+        cdef long long wish = rules.default_expires
+        cdef long long until
+        cdef unsigned long long stamp
+        cdef unsigned int methods
+        cdef bytes key, payload, record
+        cdef bint hidden = is_hidden(message, source)
+        cdef int q = -1
+        if rules.match_call_id or not self.is_plain(message, source):
+            return None
+        key = self.key_of(message, rules.domains)
+        if key is None:
+            return None
+        try:
+            if scan_name_addr(p, message.value_start[index], message.value_end[index], out) != (
+                message.value_end[index]
+            ):
+                return None
+        except BadMessage:
+            return None
+        if out[12] >= 0:
+            wish = scan_number(p, out[12], out[13], LONGEST)
+        elif message._first[EXPIRES]:
+            index = message._first[EXPIRES] - 1
+            wish = scan_number(p, message.value_start[index], message.value_end[index], LONGEST)
+        if out[10] >= 0:
+            if out[11] - out[10] != 3 or memcmp(p + out[10], b"1.0", 3) != 0:
+                return None
+            q = 1000
+        # a contact that names another host than the source may be behind a NAT, or have a name
+        if (
+            wish <= 0
+            or rules.is_brief(wish)
+            or (not hidden and not names_host_in(p, out[2], out[3], source.host))
+            or has_low_port(p, out[2] + 4, out[3])
+            # known since before phones were woken, and its token is still to be read
+            or (rules.push is not None and b";pn-" in p[out[2] : out[3]])
+        ):
+            return None
+        payload = table.read(key)
+        if payload is None:
+            return None
+        stamp = table.seen
+        stored = payload
+        if (
+            PyBytes_GET_SIZE(payload) < HEAD + BINDING
+            or stored[0] != FORMAT
+            or stored[1] != 1
+            or get_u32(stored, 4) != PyBytes_GET_SIZE(payload)
+            or get_u32(stored, HEAD + AT_EXPIRES) <= now
+            or get_u16(stored, HEAD + AT_FLAGS) & REMOVED
+            or not self.is_same(message, stored, out, source, listener, rules.tag)
+        ):
+            return None
+        methods = self.methods_of(message, rules)
+        until = rules.granted(wish)
+        if hidden and 0 < rules.nat_expires < until:
+            until = rules.nat_expires
+        until += now
+        record = patched(
+            payload, HEAD, clock.tick(now_ms, get_u64(stored, HEAD)), <unsigned int>until,
+            message.cseq, <unsigned int>now, methods, q, <unsigned int>rules.node
+        )
+        put_call_id(record, message.call_id)
+        if not table.commit(key, stamp, record, until, 1):
+            self.conflicts += 1
+            return None  # somebody was faster
+        self.aor = key
+        return contact_lines(record, 1, <unsigned int>now)
+
+    cdef bint is_plain(self, Message message, Address source) noexcept:
+        """Whether a phone sends this itself, with one Contact.
+
+        It is where its Via says, or surely elsewhere: IPv6 has many spellings, and a port alone
+        tells only of some phones.
+        """
+        cdef int contact = message._first[CONTACT]
+        return (
+            contact != 0
+            and message._next[contact - 1] == 0
+            and message.via_count == 1
+            and message._first[PATH] == 0
+            and message._first[REQUIRE] == 0
+            and (
+                source.transport != 0
+                or (
+                    (message.via_at[4] if message.via_at[4] else 5060) == source.port
+                    if names_source(message, source)
+                    else (<Bytes>message.data)[message.via_at[2]] != c"["
+                )
+            )
+        )
+
+    cdef bytes key_of(self, Message message, Domains domains):
+        """The address-of-record of a To such as sip:alice@example.com; None for any other."""
+        cdef Bytes p = message.data
+        cdef int at = message.to_at[2]
+        cdef int end = message.to_at[3]
+        cdef int host = at + 4
+        cdef int size = <int>PyBytes_GET_SIZE(self.home)
+        cdef bytes uri = message.request_uri
+        cdef bytes home
+        if end - at < 7 or end - at > 300 or memcmp(p + at, b"sip:", 4) != 0:
+            return None
+        while host < end and p[host] != c"@":
+            if p[host] <= 32 or p[host] >= 127 or p[host] == c"%" or p[host] == c":":
+                return None
+            if p[host] == c";":
+                return None
+            host += 1
+        host += 1
+        if host >= end or host == at + 5:
+            return None
+        if (
+            domains is not self.domains
+            or domains.homes is not self.homes
+            or end - host < size
+            or memcmp(PyBytes_AS_STRING(self.home), p + host, size) != 0
+            or not is_way(p, host + size, end)
+        ):
+            size = 0
+            while host + size < end and p[host + size] != c":" and p[host + size] != c";":
+                size += 1
+            home = p[host : host + size]
+            if domains.homes.get(home) != home or not is_way(p, host + size, end):
+                return None
+            self.domains, self.homes, self.home = domains, domains.homes, home
+        if not names_host_in(uri, 0, <int>len(uri), self.home):
+            return None
+        return p[at + 4 : host + size]
+
+    cdef unsigned int methods_of(self, Message message, RegistrarRules rules) except? 0:
+        """The bits of Allow, which is nearly always what the last phone wrote."""
+        cdef Bytes p = message.data
+        cdef int index = message._first[ALLOW] - 1
+        cdef int start, size
+        if index < 0:
+            return ALL_METHODS
+        start = message.value_start[index]
+        size = message.value_end[index] - start
+        if len(self.allow) != size or memcmp(PyBytes_AS_STRING(self.allow), p + start, size) != 0:
+            self.allow = p[start : start + size]
+            self.methods = rules.methods_of(self.allow)
+        return self.methods
+
+    cdef bint is_same(
+        self, Message message, Bytes stored, int *contact, Address source, bytes listener,
+        bytes tag
+    ) except -1:
+        """Whether the stored binding has the strings of the request, which is newer."""
+        cdef Bytes p = message.data
+        cdef Py_ssize_t at = get_u32(stored, HEAD + AT_STRINGS)
+        cdef Py_ssize_t end = at
+        cdef bytes received = source.reach if is_hidden(message, source) else b""
+        cdef int index = message._first[USER_AGENT] - 1
+        cdef int agent = 0
+        cdef int agent_size = 0
+        cdef int instance = 0
+        cdef int instance_size = 0
+        cdef long long reg_id = 0
+        cdef int field
+        if message._first[ALLOW] and message._next[message._first[ALLOW] - 1]:
+            return False
+        if index >= 0:
+            agent = message.value_start[index]
+            agent_size = min(message.value_end[index] - agent, AGENT_BYTES)
+        if contact[14] >= 0:
+            instance = contact[14] + 1
+            instance_size = contact[15] - contact[14] - 2
+            if instance_size < 1 or p[contact[14]] != c'"' or (
+                find_byte(p, instance, instance + instance_size, c"\\") >= 0
+            ):
+                return False
+            if contact[16] >= 0:
+                reg_id = scan_number(p, contact[16], contact[17], LONGEST)
+        for field in range(STRINGS):
+            end += get_u16(stored, HEAD + AT_LENGTHS + 2 * field)
+        return (
+            end <= get_u32(stored, 4)
+            and get_u32(stored, HEAD + AT_REG_ID) == reg_id
+            and takes(stored, 0, &at, p + contact[2], contact[3] - contact[2])
+            and takes(stored, 1, &at, received, len(received))
+            and takes(stored, 2, &at, p, 0)  # path
+            and takes(stored, 3, &at, listener, len(listener))
+            and follows(stored, &at, message)
+            and takes(stored, 5, &at, p + instance, instance_size)
+            and takes(stored, 6, &at, p + agent, agent_size)
+            and takes(stored, 7, &at, tag, len(tag))
+        )

@@ -1,0 +1,127 @@
+"""What commands about calls have in common: how one is found, and how it is ended."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from proxy.dialog import layout as at
+from proxy.dialog.deadlines import may_be_removed
+from proxy.dialog.decoded import DialogRecord, decode, encode
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.tracker import Tracker
+from proxy.errors import CorruptRecord
+from proxy.features.uac.dialog_requests import END_HEADERS
+from proxy.versions.hlc import HybridClock
+from workers.control.commands.command import (
+    INVALID_PARAMS,
+    NOT_FOUND,
+    CommandError,
+    CommandGroup,
+    text,
+)
+from workers.runtime.child import Child
+from workers.runtime.dialogs import tracker_of
+from workers.runtime.internal_messages import InternalMessage, send_to_owner
+from workers.system.clocks import wall_ms
+
+ATTEMPTS: Final = 64  # an operator's command should not lose to a busy call
+RINGS: Final = (DialogState.UNCONFIRMED, DialogState.EARLY)
+NOT_REQUESTED: Final = "Requested Dialog not found"
+DISABLED: Final = "Calls are not tracked: [dialog] enabled is false"
+
+
+class TrackedCalls(CommandGroup):
+    """Commands about the calls that are tracked."""
+
+    def __init__(self, child: Child) -> None:
+        super().__init__(child)
+        self._tracked = tracker_of(child, HybridClock())
+
+    # -- finding ------------------------------------------------------------------------------
+
+    def _tracker(self) -> Tracker:
+        if self._tracked is None:
+            raise CommandError(NOT_FOUND, DISABLED)
+        self._tracked.store.set_time(wall_ms())
+        return self._tracked
+
+    def _all(self, ended: bool = False) -> Iterator[Dialog]:
+        """Every call that has not ended.
+
+        With `ended` also those that are kept for `[dialog] delete_delay` (state 5).
+        """
+        tracker = self._tracker()
+        for key, _ in self._records(tracker.store.table):
+            dialog = tracker.open(key)
+            if dialog is not None and (dialog.is_live or (ended and self._lingers(dialog))):
+                yield dialog
+
+    def _lingers(self, dialog: Dialog) -> bool:
+        """Whether an ended call has ended just now."""
+        store = self._tracker().store
+        return not may_be_removed(dialog.record(), store.wall, store.rules.intervals)
+
+    def _named(self, name: str) -> Dialog | None:
+        """The call that goes on under a did, db_id or Call-ID.
+
+        The calls of a transfer may share their Call-ID: then the first of them is meant.
+        """
+        alike: list[tuple[int, int, Dialog]] = []
+        for dialog in self._all():
+            with suppress(CorruptRecord):
+                record = dialog.record()
+                if name in (record.did, str(record.db_id)):
+                    return dialog
+                if name == text(record.call_id):
+                    alike.append((record.created_ms, record.counter, dialog))
+        return min(alike)[2] if alike else None
+
+    def _live(self, name: str) -> Dialog:
+        dialog = self._named(name)
+        if dialog is None:
+            raise CommandError(NOT_FOUND, NOT_REQUESTED)
+        return dialog
+
+    # -- ending -------------------------------------------------------------------------------
+
+    def _end(self, dialog: Dialog, headers: bytes) -> None:
+        """Write into the record that the end is wanted, then tell the worker.
+
+        Should that one not hear it, the timekeeper tells it again.
+        """
+        owner = dialog.record().owner
+        if dialog.state in RINGS and owner not in {0, self._child.config.node.id}:
+            self._leave_to_its_owner(dialog)
+            return
+        if headers and not dialog.set_variable(END_HEADERS, headers):
+            raise CommandError(INVALID_PARAMS, "No room for the headers")
+        dialog.change(partial(want_end, now=self._tracker().store.wall))
+        send_to_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
+
+    def _leave_to_its_owner(self, dialog: Dialog) -> None:
+        """A call that rings is cancelled by the node that has its INVITE: it stays the owner."""
+        store = self._tracker().store
+        for _ in range(ATTEMPTS):
+            payload, stamp = store.read(dialog.key)
+            if payload is None:
+                return
+            record = decode(dialog.key, payload)
+            if not want_end(record, store.wall):
+                return
+            record.version = store.clock.tick(store.wall_ms, record.version)
+            if store.write(dialog.key, stamp, encode(record)):
+                return
+
+
+def want_end(record: DialogRecord, now: int) -> bool:
+    """Note that an operator wants a call ended; False if it has, or is going to."""
+    if record.state == DialogState.DELETED or record.flags & at.END_WANTED:
+        return False
+    record.flags |= at.END_WANTED
+    record.end_reason = EndReason.MI_TERMINATION
+    record.due = now
+    return True

@@ -1,0 +1,156 @@
+"""What has happened, in sentences; who is asked about is left out of them."""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+from proxy.dialog.profiles import PARKED
+from proxy.dialog.rejection_sources import (
+    DATABASE,
+    FAULT,
+    GATEWAY,
+    LIMIT,
+    MEDIA,
+    NO_ANSWER,
+    NO_GATEWAY,
+    NO_PHONE,
+    OTHER_USER,
+    OVERLOAD,
+    PASSWORD,
+    PHONE,
+    PIPE,
+    POLICY,
+    REQUEST,
+    SERVER,
+)
+from proxy.shm.event_ring import stem
+from proxy.shm.history import Event, EventKind
+from workers.control.commands.command import text
+
+CANCELLED: Final = 487
+COMMANDS: Final = b"b2b_"  # that call somebody; a user has a domain
+OF_A_REFUSER: Final = {
+    PHONE: "the phone called says {said}",
+    NO_ANSWER: "nobody answered",
+    NO_PHONE: "not reached: no phone is registered",
+    NO_GATEWAY: "refused here: no gateway was up and had room",
+    PASSWORD: "refused here: wrong password",
+    OTHER_USER: "refused here: the address is another user's",
+    DATABASE: "refused here: no database could tell who it was",
+    OVERLOAD: "refused here: the server had too much to do",
+    MEDIA: "refused here: no media engine took the call",
+    REQUEST: "refused here: {said}, as the request breaks a rule of SIP",
+    FAULT: "refused here: the policy has an error, see the log",
+    POLICY: "refused here: {said}",
+    LIMIT + PARKED: "refused here: somebody else waits there",
+}
+OF_A_NAMED: Final = {
+    GATEWAY: "gateway {name} refused: {said}",
+    SERVER: "{name} refused: {said}",
+    LIMIT: 'refused here: the limit "{name}" was reached',
+    PIPE: 'refused here: too many at a time for the pipe "{name}"',
+}
+PLAIN: Final = {
+    EventKind.REGISTERED: "registered from {source}{agent}",
+    EventKind.MOVED: "moved to {source}{agent}",
+    EventKind.UNREGISTERED: "unregistered from {source}{agent}",
+    EventKind.EXPIRED: "registration ran out, last at {source}{agent}",
+    EventKind.BANNED: "banned for {lasting}: it sent too much",
+    EventKind.GATEWAY_DOWN: "this gateway is down{agent}",
+    EventKind.GATEWAY_UP: "this gateway is up again",
+    EventKind.NODE_LOST: "out of reach for node {node}",
+    EventKind.NODE_BACK: "in reach of node {node} again",
+}
+
+
+class Words:
+    """How what came by the network stands in a sentence: as it is, or marked up."""
+
+    def said(self, words: bytes) -> str:
+        """What somebody has said, or is."""
+        return text(words)
+
+    def name(self, who: bytes) -> str:
+        """Somebody or something that one can ask about."""
+        return self.said(who)
+
+    def address(self, source: bytes) -> str:
+        """An address with its port; one asks about it without."""
+        return self.said(source)
+
+
+WORDS: Final = Words()
+
+
+def sentence(event: Event, about: bytes, words: Words = WORDS) -> str:
+    """One event as somebody is told it who asks about a phone, an address or a Call-ID."""
+    source = words.address(event.source) if event.source else "here"
+    if event.kind == EventKind.CALL:
+        told = _of_call(event, about, words)
+    elif event.kind == EventKind.REFUSED:
+        told = f"registration {refusal(event, words)}, from {source}"
+    elif event.kind in PLAIN:
+        agent = f" ({words.said(event.phrase)})" if event.phrase else ""
+        told = PLAIN[EventKind(event.kind)].format(
+            source=source, agent=agent, lasting=lasting(event.seconds), node=event.node
+        )
+    else:  # of a later version
+        told = f"event {event.kind}"
+    if event.times > 1:
+        told += f", {event.times} times since {clock(event.at_ms // 1_000)}"
+    if event.kind != EventKind.CALL and stem(about) != stem(event.who):
+        return f"{words.name(event.who)}: {told}"
+    return told
+
+
+def _of_call(event: Event, about: bytes, words: Words) -> str:
+    who, other = words.name(event.who), words.name(event.other)
+    is_by = b"@" in event.transferred_by and stem(about) == stem(event.transferred_by)
+    if is_by:
+        told = f"transferred {who} to {other}"
+    elif about and stem(about) == stem(event.other):
+        told = f"{who} called"
+    elif about and stem(about) == stem(event.who):
+        told = f"called {other}"
+    else:
+        told = f"{who} called {other}"
+    if event.transferred_by.startswith(COMMANDS):
+        told += f", by the command {words.said(event.transferred_by)}"
+    elif event.transferred_by and not is_by:
+        told += f", transferred by {words.name(event.transferred_by)}"
+    if event.code != 200:
+        return f"{told}: {refusal(event, words)}"
+    by = f", by {words.name(event.gateways.rpartition(b' ')[2])}" if event.gateways else ""
+    return f"{told}, talked for {lasting(event.seconds)}{by}"
+
+
+def refusal(event: Event, words: Words = WORDS) -> str:
+    """Who has said no, and in whose words."""
+    said = f'{event.code} "{words.said(event.phrase)}"' if event.phrase else str(event.code)
+    if not event.refuser:
+        return "the caller gave up" if event.code == CANCELLED else f"ended with {said}"
+    if event.refuser in OF_A_REFUSER:
+        return OF_A_REFUSER[event.refuser].format(said=said)
+    for kind, told in OF_A_NAMED.items():
+        if event.refuser.startswith(kind):
+            name = event.refuser[len(kind) :]
+            shown = words.name(name) if kind == GATEWAY else words.said(name)
+            return told.format(name=shown, said=said)
+    return f"refused by {words.said(event.refuser)}: {said}"
+
+
+def lasting(seconds: int) -> str:
+    """A duration."""
+    minutes, seconds = divmod(seconds, 60)
+    hours, minutes = divmod(minutes, 60)
+    if hours:
+        return f"{hours} h {minutes} min"
+    return f"{minutes} min {seconds} s" if minutes else f"{seconds} s"
+
+
+def clock(seconds: int) -> str:
+    """A time of today, or the day as well."""
+    then = time.localtime(seconds)
+    is_today = then[:3] == time.localtime()[:3]
+    return time.strftime("%H:%M" if is_today else "%Y-%m-%d %H:%M", then)

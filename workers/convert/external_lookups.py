@@ -1,0 +1,226 @@
+"""What a script asks others: databases and web servers."""
+
+from __future__ import annotations
+
+import re
+from keyword import iskeyword
+from typing import Final
+
+from workers.convert.arguments import argument, first, plain
+from workers.convert.assignments import give, give_if
+from workers.convert.code import (
+    ANY,
+    BOOL,
+    BY_ROWS,
+    BYTES,
+    INT,
+    Code,
+    as_bytes,
+    as_text_argument,
+    quoted,
+)
+from workers.convert.grammar import Call, text_of
+from workers.convert.mappings import CALLS, RECORDS, SAFETY
+from workers.convert.scope import Scope
+from workers.convert.variables import (
+    OWN,
+    answer_name,
+    name_in,
+    part_of,
+    parts,
+    read,
+    text_with_variables,
+)
+
+
+def query(scope: Scope, call: Call) -> Code:
+    """SQL: values pasted into a statement travel beside it."""
+    at = 0 if _VERB.match(first(scope, call)) or len(call.arguments) < 2 else 1
+    statement = first(scope, call, at)
+    statement = _EMPTIES.sub("DELETE FROM ", statement)
+    if "::" in _PASTED.sub("", statement):
+        return scope.missing(
+            text_of(call), "PostgreSQL's :: casts are not supported: use CAST()", RECORDS
+        )
+    if not _VERB.match(statement):
+        return scope.missing(text_of(call), "the SQL statement is built at run time", SAFETY)
+    reads = _READS.match(statement)
+    if not reads and not _CHANGES.match(statement):
+        return scope.missing(text_of(call), "the statement neither reads nor changes rows", RECORDS)
+    values: dict[str, str] = {}
+    made = _with_values(scope, statement, values)
+    if made is None:
+        hole = "SQL injection risk: an identifier comes from a variable"
+        return scope.missing(text_of(call), hole, SAFETY)
+    given = "".join(f", {name}={value}" for name, value in values.items())
+    asked = f"await request.{'sql_query' if reads else 'sql_execute'}({quoted(made)}{given})"
+    results, columns = first(scope, call, at + 1), _columns(made) or []
+    if len(set(columns)) < len(columns):  # a row has its values by these names
+        return scope.missing(text_of(call), "duplicate column name: rename one with AS", CALLS)
+    if reads and (results or not at):  # without a row Kamailio's sqlops succeeds, the others fail
+        scope.rc = Code(f"{BY_ROWS}({2 if at else -2} if answer.ok else -1))", INT)
+    if results and not results.startswith(("$", "(")):  # a result by name, as in Kamailio
+        scope.line(f"answer = {asked}")
+        scope.write(answer_name(results), Code("answer", ANY))
+        key, names = f"columns of {results}", " ".join(columns)
+        scope.constants[key] = names if scope.constants.get(key, names) == names else ""
+        return Code("answer.ok", BOOL)
+    scope.line(f"answer = {asked}")
+    cells = {}
+    for number, target in enumerate(re.findall(r"\$\w+(?:\([^)]*\))?", results)):
+        text = f"cell_of(answer, 0, {number})"
+        if number < len(columns):
+            text = f'(answer.first.get({quoted(columns[number])}) or b"")'
+        cells[target] = Code(text, BYTES)
+    if any(_has_another(scope, target) for target in cells):
+        give_if(scope, "answer.rows", cells)
+    else:
+        for target, cell in cells.items():
+            give(scope, target, cell)
+    return Code("answer.ok" if at else "answer.rows", BOOL)
+
+
+def _has_another(scope: Scope, target: str) -> bool:
+    """Whether a variable may hold something already, which stays where no row is found."""
+    named = parts(target)
+    name = name_in(scope, named)
+    if named.base not in OWN or scope.keep(name).writers:
+        return True
+    kept = scope.kept.get(name)
+    return bool(kept and kept.writers - {scope.function.name})
+
+
+_READS: Final = re.compile(r"\s*(?:select|with)\b", re.IGNORECASE)
+_CHANGES: Final = re.compile(r"\s*(?:insert|update|delete|replace)\b", re.IGNORECASE)
+_EMPTIES: Final = re.compile(r"^\s*truncate(?:\s+table)?\s+", re.IGNORECASE)
+_VERB: Final = re.compile(
+    r"\s*(?:select|with|insert|update|delete|replace|call|truncate|create|drop|set|begin)\b", re.I
+)
+
+
+_PASTED: Final = re.compile(r"'((?:[^']|'')*)'|(\$\((?:[^()]|\([^()]*\))*\)|\$\w+(?:\([^()]*\))?)")
+
+
+def _with_values(scope: Scope, statement: str, values: dict[str, str]) -> str | None:
+    """`:name` in place of each text and variable; None if a variable is no value."""
+    out, at = "", 0
+    for found in _PASTED.finditer(statement):
+        before = statement[at : found.start()]
+        if found[2] and not re.search(
+            r"(?:[=<>,(+-]|\b(?:like|in|and|limit|values|between))\s*$", before, re.I
+        ):
+            return None
+        value = found[1].replace("''", "'") if found[1] is not None else found[2]
+        value = re.sub(r"\{(?:s\.escape\.common|sql\.val(?:\.str)?)\}", "", value)
+        code = text_with_variables(scope, value)
+        name = re.sub(r"\W+", "_", value, flags=re.ASCII).strip("_").lower() or "text"
+        name = re.sub(r"^(?:avp|var)_", "", name)
+        name = _NAMES.get(name, name if not name[0].isdigit() else f"value_{name}")[:30]
+        while (
+            name in ("self", "timeout", "statement")
+            or iskeyword(name)
+            or (name in values and values[name] != code.text)
+        ):
+            name = f"{name}_{len(values) + 1}"
+        values[name] = code.text
+        out += f"{before}:{name}"
+        at = found.end()
+    return re.sub(r"\s+", " ", out + statement[at:]).strip().rstrip(";")
+
+
+_NAMES: Final = {
+    "fu": "caller",
+    "ru": "number",
+    "tu": "called",
+    "si": "source",
+    "td": "domain",
+    "fd": "domain",
+}
+
+
+# Databases do not agree on what they call a sum, nor on what becomes of capitals.
+_COLUMN: Final = re.compile(r"(?:.*\s(?i:as)\s+|[\w.`\"]*\.)?[`\"]?([a-z_][a-z0-9_]*)[`\"]?")
+
+
+def _columns(statement: str) -> list[str] | None:
+    """The names of the columns that a SELECT gives; None if they cannot be told."""
+    found = re.match(r"select\s+(?:distinct\s+)?(.*?)\s+from\b", statement, re.I)
+    if not found:
+        return None
+    names = []
+    for part in re.split(r",(?![^(]*\))", found[1]):
+        name = _COLUMN.fullmatch(part.strip())
+        if not name:
+            return None
+        names.append(name[1])
+    return names
+
+
+def user_exists(scope: Scope, call: Call) -> Code:
+    """`db_does_uri_exist()`, `is_subscriber("$fu", "subscriber", "1")`."""
+    scope.line(
+        'answer = await request.sql_query("SELECT username FROM subscriber WHERE username = :name",'
+        f" name={_user_of(scope, first(scope, call))})"
+    )
+    return Code("answer.rows", BOOL)
+
+
+def in_group(scope: Scope, call: Call) -> Code:
+    """`db_is_user_in("From", "int")`: a row of the table `grp`."""
+    group = as_text_argument(as_bytes(argument(scope, call.arguments[1])))
+    scope.line(
+        "answer = await request.sql_query("
+        '"SELECT username FROM grp WHERE username = :name AND grp = :wanted",'
+        f" name={_user_of(scope, first(scope, call))}, wanted={group})"
+    )
+    return Code("answer.rows", BOOL)
+
+
+def _user_of(scope: Scope, which: str) -> str:
+    """The user of a part of the request, by its name or URI."""
+    known = {"from": "$fU", "to": "$tU", "credentials": "$au", "request-uri": "$rU", "": "$rU"}
+    known |= {"$ru": "$rU", "$fu": "$fU", "$tu": "$tU"}
+    if which.lower() in known:
+        return read(scope, known[which.lower()]).text
+    return part_of(as_bytes(text_with_variables(scope, which)).text, "user").text
+
+
+def web(scope: Scope, call: Call) -> Code:
+    """`rest_get(url, $var(body))`, `http_client_query(url, "$var(result)")`."""
+    if call.name == "http_async_query":
+        return scope.missing(
+            text_of(call), "use await request.http_get(url) and continue after it", CALLS
+        )
+    url = as_text_argument(as_bytes(argument(scope, call.arguments[0])))
+    rest = call.arguments[1:]
+    sent, kind = [], ""
+    if call.name == "rest_post":
+        sent, rest, kind = rest[:1], rest[2:], first(scope, call, 2)
+    elif call.name.startswith("http"):  # url, body, headers, result
+        lines = first(scope, call, 2) if len(rest) > 2 else ""
+        if found := re.fullmatch(r"content-type:\s*([^\s\\]+)(?:\\r\\n|\s)*", lines, re.I):
+            kind = found[1]
+        elif lines:
+            scope.remark(f"{text_of(call)}: custom HTTP headers are not sent", CALLS)
+        sent, rest = rest[:-1][:1], rest[-1:]
+        if "post" not in call.name and not first(scope, call, 1):
+            sent = []
+    if sent:
+        given = [url, as_text_argument(as_bytes(argument(scope, sent[0])))]
+        if kind != "application/json":
+            said = text_with_variables(scope, kind or "application/x-www-form-urlencoded")
+            given.append(f"content_type={as_text_argument(as_bytes(said))}")
+        scope.line(f"answer = await request.http_post({', '.join(given)})")
+    else:
+        scope.line(f"answer = await request.http_get({url})")
+    targets = [plain(scope, each) for each in rest]
+    if targets and targets[0].startswith("$"):
+        give(scope, targets[0], Code("answer.body", BYTES))
+    if call.name.startswith("rest") and len(targets) > 2:
+        give(scope, targets[2], Code("answer.status", INT))
+    scope.rc = (
+        Code("answer.status", INT)
+        if not call.name.startswith("rest")
+        else Code("(1 if answer.status else -1)", INT)
+    )
+    return Code("answer.status", BOOL)

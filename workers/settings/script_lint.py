@@ -1,0 +1,469 @@
+"""What is surely wrong in a routing script, though it loads: Python would say so at the first call.
+
+Only what can never work is told: names that nothing defines, handlers that take other arguments,
+attributes and arguments that a request or a reply does not have, what nobody awaits, and what the
+configuration lacks.
+"""
+
+from __future__ import annotations
+
+import ast
+import builtins
+import dis
+import inspect
+import marshal
+from collections.abc import Callable, Iterator
+from difflib import get_close_matches
+from enum import Enum
+from pathlib import Path
+from types import CodeType
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from proxy.api.server import Server
+from proxy.dialog.profiles import UNDECLARED
+from proxy.errors import ConfigError
+from proxy.features.lookups.sql_query import Value, encode_change, encode_query
+from proxy.routing.request import Request
+from workers.runtime.gateways import ROUTING, WHOLE
+from workers.settings.policy_script import Script, compile_script
+from workers.settings.script_analysis import HANDLERS, NAMES, ScriptCalls
+from workers.settings.script_modules import codes_in
+from workers.settings.script_open_relay import find_open_relays
+from workers.settings.script_types import members
+from workers.settings.script_warnings import doubts_of, is_starred
+
+if TYPE_CHECKING:
+    from workers.settings.sections import Config
+
+# What may be awaited, and does its work all the same.
+AT_ONCE: Final = {"http_post", "relay", "send_request", "sql_execute"}
+BY_HAND: Final = {"__await__", "close", "send", "throw"}  # what a test does with a coroutine
+
+
+class Slip(NamedTuple):
+    """A fault and where it is."""
+
+    path: Path
+    line: int
+    sentence: str
+
+
+def slips_of(
+    code: bytes, script: Script, path: Path, config: Config | None = None, doubts: bool = False
+) -> list[str]:
+    """A sentence for each fault of a script that has been compiled and run, with its line.
+
+    With a configuration, also for what the script wants of it and it does not have; with `doubts`
+    for what works, and not as anybody can want.
+    """
+    calls = ScriptCalls(script, path)
+    found = [*_other_arguments(script, path), *_forgotten(calls), *_wrong_calls(calls)]
+    found += _undefined_names(marshal.loads(code), script.namespace, path)
+    found += _unknown_attributes(calls)
+    if config is not None:
+        found += [*_missing_settings(calls, config), *_unknown_tags(script, config, path)]
+    if doubts:
+        strange = [(calls.home(node).path, node.lineno, what) for node, what in doubts_of(calls)]
+        found += [Slip(file, line, f"{what}.") for file, line, what in strange]
+    return _told(found)
+
+
+def refuse_forgotten(code: bytes, script: Script, path: Path) -> None:
+    """Raise ConfigError for a script that does not await what it asks for: it may let anybody in.
+
+    Nothing is known of one whose file has become another since it was compiled.
+    """
+    try:
+        is_here = marshal.loads(compile_script(path)) == marshal.loads(code)
+    except ConfigError:
+        return
+    if is_here and (found := _told(_forgotten(ScriptCalls(script, path)))):
+        raise ConfigError(found)
+
+
+def _told(found: list[Slip] | Iterator[Slip]) -> list[str]:
+    return [f"{path}:{line}: {sentence}" for path, line, sentence in sorted(set(found))]
+
+
+def _other_arguments(script: Script, path: Path) -> Iterator[Slip]:
+    handlers = (script.on_request, script.on_reply, script.find_password)
+    for handler, (name, kinds) in zip(handlers, HANDLERS.items(), strict=True):
+        if not inspect.isfunction(handler):
+            continue
+        try:
+            inspect.signature(handler).bind(*kinds)
+        except TypeError:
+            wanted = NAMES.get(name) or ", ".join(kind.__name__.lower() for kind in kinds)
+            yield Slip(
+                path, handler.__code__.co_firstlineno, f"the signature must be {name}({wanted})."
+            )
+    for work in script.works:
+        try:
+            inspect.signature(work).bind(None)
+        except TypeError:
+            wanted = f"{work.__name__}(server)"
+            yield Slip(path, work.__code__.co_firstlineno, f"the signature must be {wanted}.")
+
+
+def _undefined_names(module: CodeType, namespace: dict[str, object], path: Path) -> Iterator[Slip]:
+    codes = list(codes_in(module))
+    steps = {code: list(dis.get_instructions(code)) for code in codes}
+    known = {*namespace, *dir(builtins)}
+    known |= {
+        str(step.argval)
+        for each in steps.values()
+        for step in each
+        if step.opname == "STORE_GLOBAL"
+    }
+    for code in codes:
+        if "NameError" in code.co_names:
+            continue  # it knows that a name may be missing
+        for step in steps[code]:
+            if step.opname == "LOAD_GLOBAL" and step.argval not in known:
+                line = step.positions.lineno if step.positions else None
+                perhaps = _perhaps(step.argval, {*known, *code.co_varnames})
+                sentence = f"{step.argval} is not defined{perhaps}."
+                yield Slip(path, line or code.co_firstlineno, sentence)
+
+
+# -- what a request or a reply does not have ------------------------------------------------------
+
+
+def _unknown_attributes(calls: ScriptCalls) -> Iterator[Slip]:
+    nodes = [node for text in calls.texts for node in ast.walk(text.tree)]
+    attributes = [each for each in nodes if isinstance(each, ast.Attribute)]
+    # What the script sets itself, or asks for by name, may be there.
+    own = {each.attr for each in attributes if _is_set(each)}
+    own |= {str(each.value) for each in nodes if isinstance(each, ast.Constant)}
+    for each in attributes:
+        kind = calls.type_of(each.value)
+        if kind is None or each.attr in own:
+            continue
+        known = {*dir(kind), *members(kind)}
+        if each.attr not in known and not issubclass(kind, Enum):
+            is_given = calls.kind(each.value) is not None
+            owner = f"a {kind.__name__.lower()}" if is_given else f"`{ast.unparse(each.value)}`"
+            what = f"{owner} has no attribute `{each.attr}`{_perhaps(each.attr, known)}."
+            yield Slip(calls.home(each).path, each.lineno, what)
+
+
+def _is_set(node: ast.Attribute) -> bool:
+    return isinstance(node.ctx, ast.Store)
+
+
+def _wrong_calls(calls: ScriptCalls) -> Iterator[Slip]:
+    """Calls of a request's or a reply's methods with arguments that these do not take."""
+    for call in calls.calls:
+        if not isinstance(call.func, ast.Attribute):
+            continue
+        owner = calls.kind(call.func.value)
+        member = None if owner is None else members(owner).get(call.func.attr)
+        if member is None or member.signature is None:
+            continue
+        signature = member.signature
+        is_done = not member.is_awaited and call.func.attr not in AT_ONCE
+        if is_done and isinstance(calls.parent(call), ast.Await):
+            what = f"`{call.func.attr}` is not awaitable: remove `await`."
+            yield Slip(calls.home(call).path, call.lineno, what)
+        names = {each.arg for each in call.keywords}
+        if None in names or any(map(is_starred, call.args)):
+            continue
+        try:
+            signature.bind(*call.args, **dict.fromkeys(filter(None, names)))
+        except TypeError as error:
+            takes = {*signature.parameters}
+            odd = next((name for name in names if name and name not in takes), "")
+            wrong = f"has no parameter `{odd}`{_perhaps(odd, takes)}" if odd else f"is {error}"
+            what = f"`{call.func.attr}` {wrong}."
+            yield Slip(calls.home(call).path, call.lineno, what.replace("is too", "gets too"))
+
+
+# -- what nobody awaits ---------------------------------------------------------------------------
+
+
+def _forgotten(calls: ScriptCalls) -> Iterator[Slip]:
+    """What is asked for and never awaited."""
+    givers = _givers(calls)
+    for call in calls.calls:
+        wanted = _wants_await(calls, call, givers)
+        if wanted and _is_forgotten(calls, call, at_once=wanted in AT_ONCE):
+            name = ast.unparse(call.func)
+            inside = isinstance(calls.function_around(call), ast.AsyncFunctionDef)
+            where = "" if inside else " in an `async def`"
+            what = f"{name}() is never awaited: write `await {name}(...)`{where}."
+            yield Slip(calls.home(call).path, call.lineno, what)
+
+
+def _givers(calls: ScriptCalls) -> set[ast.AST]:
+    """The plain functions that return something to await."""
+    found: set[ast.AST] = set()
+    passed_on = {call: by for call in calls.calls if (by := _returned_by(calls, call))}
+    waiting = [by for call, by in passed_on.items() if _wants_await(calls, call, found)]
+    callers: dict[ast.AST | None, list[ast.AST]] = {}
+    for call, by in passed_on.items():
+        callers.setdefault(calls.called(call), []).append(by)
+    while waiting:
+        function = waiting.pop()
+        if function not in found:
+            found.add(function)
+            waiting += callers.get(function, ())
+    return found
+
+
+def _is_server(calls: ScriptCalls, node: ast.expr) -> bool:
+    """Whether an expression surely stands for the server, with a message or without."""
+    return calls.kind(node) in (Server, Request)
+
+
+def _wants_await(calls: ScriptCalls, call: ast.Call, givers: set[ast.AST]) -> str:
+    """The name of what is called, if its result is something to await."""
+    function = call.func
+    if isinstance(function, ast.Attribute) and _is_server(calls, function.value):
+        member = calls.member(function)
+        is_wanted = function.attr in AT_ONCE or (member is not None and member.is_awaited)
+        return function.attr if is_wanted else ""
+    called = calls.called(call)
+    is_async = isinstance(called, ast.AsyncFunctionDef)
+    if called in calls.generators:
+        return ""  # an `async for` goes through it
+    if is_async or called in givers or inspect.iscoroutinefunction(calls.meaning(function)):
+        return ast.unparse(function)
+    return ""
+
+
+def _returned_by(calls: ScriptCalls, call: ast.Call) -> ast.AST | None:
+    """The plain function that hands the result of a call to its own caller."""
+    node: ast.AST = call
+    for above in calls.around(call):
+        if isinstance(above, ast.Return):
+            function = calls.function_around(above)
+            return function if isinstance(function, ast.FunctionDef) else None
+        if not _passes_on(above, node):
+            return None
+        node = above
+    return None
+
+
+def _passes_on(node: ast.AST, part: ast.AST) -> bool:
+    """Whether the value of a part may be that of the whole."""
+    if isinstance(node, ast.IfExp):
+        return part is not node.test
+    return isinstance(node, ast.NamedExpr) or (
+        isinstance(node, ast.BoolOp) and part is node.values[-1]
+    )
+
+
+def _is_forgotten(calls: ScriptCalls, node: ast.AST, at_once: bool) -> bool:
+    """Whether something to await is used as if it were what comes of it, or not at all."""
+    above = calls.parent(node)
+    while above is not None and _passes_on(above, node):
+        node, above = above, calls.parent(above)
+    if isinstance(above, ast.Expr):
+        return not at_once
+    if isinstance(above, ast.Return):  # an async function is awaited itself: that gives this
+        within = isinstance(calls.function_around(above), ast.AsyncFunctionDef)
+        return within and not at_once
+    if isinstance(above, ast.Assign | ast.AnnAssign):
+        target = above.target if isinstance(above, ast.AnnAssign) else above.targets[0]
+        return isinstance(target, ast.Name) and _is_never_awaited(calls, target, at_once)
+    return _is_used_up(above, node)
+
+
+def _is_never_awaited(calls: ScriptCalls, target: ast.Name, at_once: bool) -> bool:
+    """Whether what a variable keeps is used without ever having been awaited."""
+    function = calls.function_around(target)
+    uses = calls.uses.get((calls.owner(target), target.id), [])
+    if any(isinstance(above, ast.Await) for use in uses for above in calls.around(use)):
+        return False
+    if any(_is_used_up(calls.parent(use), use) for use in uses):
+        # What a relay has come to may be looked at after waiting for something else.
+        return not at_once or calls.last_await.get(function, 0) <= target.lineno
+    return not uses and not at_once
+
+
+def _is_used_up(node: ast.AST | None, part: ast.AST) -> bool:
+    """Whether a node looks at a part itself, and hands it to nobody who could await it."""
+    if isinstance(node, ast.Attribute):
+        return node.attr not in BY_HAND
+    if isinstance(node, ast.Subscript | ast.For | ast.comprehension):
+        return part is not getattr(node, "slice", None)
+    looks = ast.Compare | ast.UnaryOp | ast.BinOp | ast.BoolOp | ast.FormattedValue
+    return isinstance(node, looks | ast.If | ast.IfExp | ast.While | ast.Assert | ast.Match)
+
+
+# -- what the configuration lacks -----------------------------------------------------------------
+
+
+def _missing_settings(calls: ScriptCalls, config: Config) -> Iterator[Slip]:
+    """What a script wants of a configuration that does not have it."""
+    nodes = (node for text in calls.texts for node in ast.walk(text.tree))
+    named = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+    for call in calls.calls:
+        if not isinstance(call.func, ast.Attribute) or not _is_server(calls, call.func.value):
+            continue
+        name = call.func.attr
+        if name not in WANTED or any(each.arg is None for each in call.keywords):
+            continue
+        if name == "authorize" and "must_authenticate" in named:
+            continue  # it knows that there may be no [auth]
+        signature = members(Request)[name].signature
+        assert signature is not None
+        takes = signature.parameters
+        given = dict(zip(takes, call.args, strict=False))
+        given |= {str(each.arg): each.value for each in call.keywords}
+        if what := WANTED[name]({key: calls.meaning(each) for key, each in given.items()}, config):
+            yield Slip(calls.home(call).path, call.lineno, f"{name}(): {what}.")
+
+
+def remarks_on(script: Script, path: Path, config: Config) -> Iterator[str]:
+    """What works, and perhaps not as somebody expects."""
+    calls = ScriptCalls(script, path)
+    for call in find_open_relays(calls):
+        yield (
+            f"warning: possible open relay at {calls.home(call).path}:{call.lineno}: relay() "
+            "forwards a request with a forged To tag to any host. Relay in-dialog requests only "
+            "if `request.came_by_our_route` is true"
+        )
+    called = {
+        ast.unparse(call.func).rpartition(".")[2]
+        for call in calls.calls
+        if all(each.arg != "music" for each in call.keywords)  # else a media server plays
+    }
+    media = config.media
+    has = {"rtpengine": media.rtpengine or media.table, "music": media.music}
+    if "park" in called and not all(has.values()):
+        lacking = " and ".join(name for name, value in has.items() if not value)
+        yield f"park() without [media] {lacking}: parked callers hear silence"
+    if "anchor_media" in called and not has["rtpengine"]:
+        yield "anchor_media() without [media] rtpengine: media flows directly between endpoints"
+
+
+def _unknown_tags(script: Script, config: Config, path: Path) -> Iterator[Slip]:
+    """Work by the clock that no node would ever do."""
+    names = {*config.cluster.tag_names}
+    for work in script.works:
+        tag = work.every[1]  # type: ignore[attr-defined]
+        if tag and tag not in names and config.cluster.is_used:
+            what = f"every(): [cluster] tags does not list {tag}{_perhaps(tag, names)}."
+            yield Slip(path, work.__code__.co_firstlineno, what)
+
+
+Given = dict[str, object]  # the arguments of a call, None where nobody knows them yet
+
+
+def _text(value: object) -> str:
+    """A name as a script may write it; nothing for what is none."""
+    if isinstance(value, bytes):
+        return value.decode(errors="replace")
+    return value if isinstance(value, str) else ""
+
+
+def _unknown_set(given: Given, config: Config) -> str:
+    name = _text(given.get("gateways"))
+    tables = {title for title, each in config.gateways.items() if each.table not in {"", *WHOLE}}
+    names = set(config.gateways) - tables
+    if not name or name in names or name.rpartition(":")[0] in tables:
+        return ""
+    return f"there is no [gateways.{name}]{_perhaps(name, names)}"
+
+
+def _no_routes(given: Given, config: Config) -> str:
+    tables = {each.table for each in config.gateways.values()}
+    return "" if ROUTING in tables else f'no [gateways.NAME] section has table = "{ROUTING}"'
+
+
+def _no_passwords(given: Given, config: Config) -> str:
+    return "" if config.auth.enabled else "[auth] is not enabled"
+
+
+def _no_dialogs(given: Given, config: Config) -> str:
+    return "" if config.dialog.enabled else "[dialog] is not enabled"
+
+
+def _unknown_profile(given: Given, config: Config) -> str:
+    name, dialog = _text(given.get("name")), config.dialog
+    names = {*dialog.profiles, *dialog.profiles_no_value}
+    if not dialog.enabled or not name or name in names or name.encode() in UNDECLARED:
+        return _no_dialogs(given, config)
+    return f"[dialog] does not declare the profile {name}{_perhaps(name, names)}"
+
+
+def _wrong_value(given: Given, config: Config) -> str:
+    needs = _text(given.get("name")) in config.dialog.profiles and "value" not in given
+    return "the profile needs a value" if needs else _unknown_profile(given, config)
+
+
+def _unknown_pipe(given: Given, config: Config) -> str:
+    name, names = _text(given.get("name")), {each.name for each in config.ratelimit.pipes}
+    if not name or name in names or "limit" in given:
+        return ""
+    return f"{name} is not declared in [ratelimit] pipes and has no limit{_perhaps(name, names)}"
+
+
+def _unknown_table(given: Given, config: Config) -> str:
+    name, names = _text(given.get("name")), set(config.tables)
+    return (
+        f"there is no [tables.{name}]{_perhaps(name, names)}" if name and name not in names else ""
+    )
+
+
+def _no_flood_guard(given: Given, config: Config) -> str:
+    return "" if config.flood.bans else "[flood] is not enabled"
+
+
+def _unknown_figure(given: Given, config: Config) -> str:
+    name, names = _text(given.get("name")), set(config.metrics.counters)
+    if not name or name in names:
+        return ""
+    return f"[metrics] counters does not list {name}{_perhaps(name, names)}"
+
+
+def _no_lookups(given: Given, config: Config) -> str:
+    return "" if config.uses_lookups else "[lookups] is not enabled"
+
+
+def _wrong_query(given: Given, config: Config) -> str:
+    return _wrong_statement(given, encode_query)
+
+
+def _wrong_change(given: Given, config: Config) -> str:
+    return _wrong_statement(given, encode_change)
+
+
+def _wrong_statement(given: Given, encode: Callable[[str, dict[str, Value], float], object]) -> str:
+    statement = _text(given.get("statement"))
+    values: dict[str, Value] = dict.fromkeys(set(given) - {"statement", "timeout"})
+    try:
+        if statement:
+            encode(statement, values, 1.0)
+    except ValueError as error:
+        return str(error)
+    return ""
+
+
+WANTED: Final[dict[str, Callable[[Given, Config], str]]] = {
+    "authorize": _no_passwords,
+    "ban": _no_flood_guard,
+    "challenge": _no_passwords,
+    "count": _unknown_figure,
+    "create_dialog": _no_dialogs,
+    "http_get": _no_lookups,
+    "http_post": _no_lookups,
+    "fetch": _no_dialogs,
+    "join_profile": _wrong_value,
+    "leave_profile": _wrong_value,
+    "on_hang_up": _no_dialogs,
+    "park": _no_dialogs,
+    "pipe": _unknown_pipe,
+    "profile_size": _unknown_profile,
+    "relay_to": _unknown_set,
+    "routes": _no_routes,
+    "sql_execute": _wrong_change,
+    "sql_query": _wrong_query,
+    "table": _unknown_table,
+}
+
+
+def _perhaps(name: str, known: set[str]) -> str:
+    near = get_close_matches(name, sorted(each for each in known if not each.startswith("_")), 1)
+    return f": perhaps you mean {near[0]}" if near else ""

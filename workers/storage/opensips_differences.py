@@ -1,0 +1,138 @@
+"""What a database tells of the OpenSIPS that used it: where its users would notice a difference.
+
+`sipherd db check` prints these sentences. Each names the setting that restores OpenSIPS' way.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from sqlalchemy import Connection, func, inspect, select
+
+from proxy.dialog.opensips_fields import split
+from proxy.dialog.rows import version_of
+from proxy.registrar.rows import OURS
+from proxy.shm.opensips_hash import opensips_hash
+from proxy.storage import schema
+from proxy.storage.modes import NO_DB
+from workers.settings.sections import Config
+from workers.storage.setup import with_database
+
+ROWS: Final = 100_000  # that are looked at
+ZONE_STEP_S: Final = 900  # a DATETIME has no zone, and these differ by quarters of an hour
+LARGEST_HASH: Final = 24  # bits
+USUAL_HASH: Final = 4_096
+
+Habit = Callable[[Connection, Config], Iterator[str]]
+
+
+def habits(url: str, config: Config) -> list[str]:
+    """Sentences about a database; none where nothing would be different."""
+
+    def work(connection: Connection) -> list[str]:
+        have = set(inspect(connection).get_table_names())
+        return [
+            sentence
+            for table, habit in HABITS
+            if table.name in have
+            for sentence in habit(connection, config)
+        ]
+
+    return with_database(url, work)
+
+
+def _rows(connection: Connection, *columns: Any) -> Sequence[Any]:
+    return connection.execute(select(*columns).limit(ROWS)).all()
+
+
+def contacts(connection: Connection, config: Config) -> Iterator[str]:
+    """Registered phones."""
+    table, settings = schema.location.c, config.registrar
+    columns = (table.username, table.domain, table.expires, table.last_modified, table.kv_store)
+    rows = [
+        row for row in _rows(connection, *columns) if not str(row.kv_store or "").startswith(OURS)
+    ]
+    if rows and config.storage.mode == NO_DB:
+        yield f'{len(rows)} contacts are not loaded with [storage] mode = "{NO_DB}"'
+    without = sum(not row.domain for row in rows)
+    if without and config.storage.use_domain:
+        yield f"{without} contacts have no domain: [storage] use_domain = false leaves it out too"
+    elif len(rows) > without and not config.storage.use_domain:
+        yield f"{len(rows) - without} contacts have a domain: [storage] use_domain = true"
+    most = max(Counter((row.username, row.domain) for row in rows).values(), default=0)
+    if most > settings.max_contacts:
+        yield f"a user has {most} contacts: [registrar] max_contacts = {most}"
+    short = sum(0 < _lifetime(row) % ZONE_STEP_S < settings.min_expires for row in rows)
+    if short and settings.short_expires == "refuse":
+        wish = f"less than {settings.min_expires} s"
+        yield f'{short} phones register for {wish} and get 423: [registrar] short_expires = "raise"'
+
+
+def _lifetime(row: Any) -> int:
+    """For how long a phone has registered, but for the zone."""
+    try:
+        changed = row.last_modified
+        if isinstance(changed, str):
+            changed = datetime.fromisoformat(changed)
+        return int(row.expires) - int(changed.replace(tzinfo=UTC).timestamp())
+    except (ValueError, TypeError, AttributeError):
+        return 0
+
+
+def calls(connection: Connection, config: Config) -> Iterator[str]:
+    """Calls that are up."""
+    table, settings = schema.dialog.c, config.dialog
+    columns = (table.dlg_id, table.callid, table.profiles, table.vars, table.caller_sock)
+    rows = [row for row in _rows(connection, *columns) if not version_of(row._mapping)]
+    if rows and not settings.is_stored:
+        yield (
+            f"{len(rows)} calls are up, and end unseen: "
+            '[dialog] enabled = true, db_mode = "realtime"'
+        )
+    fitting = [
+        1 << bits
+        for bits in range(LARGEST_HASH + 1)
+        if all(
+            opensips_hash(_text(row.callid)) & (1 << bits) - 1 == row.dlg_id >> 32 for row in rows
+        )
+    ]
+    if rows and fitting and settings.hash_size not in fitting:
+        size = USUAL_HASH if USUAL_HASH in fitting else fitting[0]
+        yield f"OpenSIPS has another table of dialogs: [dialog] hash_size = {size}"
+    used = {
+        (name.partition(b"/")[0].decode(errors="replace"), bool(value))
+        for row in rows
+        for name, value in split(_text(row.profiles or ""))
+    }
+    for name, has_value in sorted(used):
+        declared = settings.profiles if has_value else settings.profiles_no_value
+        if settings.is_stored and name not in declared:
+            where = "profiles" if has_value else "profiles_no_value"
+            yield f'calls are in the profile {name}: [dialog] {where} = [..., "{name}"]'
+    ours = {str(each) for each in config.listen.udp}
+    foreign = {str(row.caller_sock) for row in rows if str(row.caller_sock).startswith("udp:")}
+    for socket in sorted(each for each in foreign if each[4:] not in ours):
+        yield f'calls came in at {socket}: [listen] udp = [..., "{socket[4:]}"]'
+
+
+def users(connection: Connection, config: Config) -> Iterator[str]:
+    """Passwords."""
+    table = schema.subscriber.c
+    plain = select(func.count()).where(table.ha1 == "", table.password != "")
+    count = connection.execute(plain).scalar_one()
+    if count and not config.auth.calculate_ha1:
+        yield f"{count} users have a plain password alone: [auth] calculate_ha1 = true"
+
+
+def _text(value: Any) -> bytes:
+    return value if isinstance(value, bytes) else str(value).encode()
+
+
+HABITS: Final[tuple[tuple[Any, Habit], ...]] = (
+    (schema.location, contacts),
+    (schema.dialog, calls),
+    (schema.subscriber, users),
+)

@@ -1,0 +1,68 @@
+"""What traces have copied lately, for the status page."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from proxy.errors import ShmError, ShmRefused
+from proxy.sip.address import address_from
+from proxy.sip.scanner import find_call_id
+from proxy.tracing.message_store import KeptMessage, KeptMessages
+from workers.runtime.child import Child
+from workers.tables.runtime_dir import MESSAGES
+
+FILE_BYTES: Final = 16 << 20
+LOOK_S: Final = 10.0  # between two looks for what is too old
+FORGOTTEN_AT_ONCE: Final = 1_000
+HOUR_US: Final = 3_600_000_000
+
+
+class TraceMemory:
+    """Keeps messages as long as the history keeps events; there is no file before the first."""
+
+    def __init__(self, child: Child) -> None:
+        self._child = child
+        self._path = child.config.node.runtime_dir / MESSAGES
+        self._file: KeptMessages | None = None
+        self._look_at = 0.0
+        self._has_failed = False
+        if self._path.exists():
+            self._open()
+
+    def keep(self, source: bytes, to: bytes, at_us: int, message: bytes) -> None:
+        """Remember a message between two sockaddrs."""
+        if self._child.config.control.history_hours == 0:
+            return
+        if self._file is None and not self._has_failed:
+            self._open()
+        found = find_call_id(message)
+        if self._file is None or found <= 0:
+            return
+        here, there = address_from(source).hostport, address_from(to).hostport
+        call_id = message[found >> 16 : found & 0xFFFF]
+        self._file.keep(KeptMessage(at_us, here, there, call_id, message))
+
+    def tick(self, now: float, wall: int) -> None:
+        """Forget what is too old."""
+        if now < self._look_at:
+            return
+        self._look_at = now + LOOK_S
+        self._has_failed = False
+        hours = self._child.config.control.history_hours
+        if self._file is not None and hours == 0:
+            self._file.close()
+            self._file = None
+            self._path.unlink(missing_ok=True)
+        elif self._file is not None:
+            self._file.forget(wall * 1_000_000 - hours * HOUR_US, FORGOTTEN_AT_ONCE)
+
+    def _open(self) -> None:
+        try:
+            if not self._path.exists():
+                KeptMessages.create(str(self._path), FILE_BYTES).close()
+            self._file = KeptMessages.own(str(self._path))
+        except (ShmError, OSError) as error:
+            self._has_failed = True
+            self._child.log.warning("messages not kept", reason=error)
+            if not isinstance(error, ShmRefused):  # which a tracer before us still has
+                self._path.unlink(missing_ok=True)
